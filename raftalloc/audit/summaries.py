@@ -6,6 +6,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.audit.identities import IDENTITIES
 from raftalloc.audit.units import ZERO_MS, display_entry, display_field, has_entry_units
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ def describe_change(value: Value, previous: Value, hidden: Collection[str] = ())
         for path in {**before, **after}
         if before.get(path) != after.get(path)
     ]
+    if not parts and list(before) != list(after):
+        parts.append("reordered")
     rest = describe(value, (*previous, *hidden))
     return ", ".join([*parts, rest] if rest else parts) or "unchanged"
 
@@ -74,12 +77,27 @@ def _flatten(value: Value, prefix: str = "", record: Value | None = None) -> dic
         elif isinstance(item, dict):
             leaves |= _flatten(item, f"{path}.")
         elif isinstance(item, list) and all(isinstance(each, dict) for each in item):
-            for position, each in enumerate(item):
-                leaves |= _flatten(each, f"{path}[{position}].")
+            leaves |= _flatten_list(key, item, path)
         elif shown := display_field(key, item, record or value):
             leaves[prefix + quote(shown[0])] = shown[1]
         else:
             leaves[path] = quote(item)
+    return leaves
+
+
+def _flatten_list(field: str, items: list[Value], path: str) -> dict[str, str]:
+    """Name the items by their identity, since positions shift. Without one, the list is one value."""
+    identify = IDENTITIES.get(field)
+    identities = dict(map(identify, items)) if identify else {}
+    if len(identities) < len(items):
+        texts = (" ".join(map("=".join, _flatten(item).items())) for item in items)
+        return {path: f"[{'; '.join(texts)}]"}
+    leaves = {}
+    for item, (name, implied) in zip(items, identities.items(), strict=True):
+        settings = {key: setting for key, setting in item.items() if key not in implied}
+        for label, text in _flatten(settings, record=item).items():
+            suffix = "" if label == "amount" else f".{label}"
+            leaves[f"{path}.{quote(name)}{suffix}"] = text
     return leaves
 
 

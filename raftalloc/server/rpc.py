@@ -139,6 +139,7 @@ class Call:
         held_at: When its work ended and its reply began to wait, after which it is neither load nor latency.
         is_timed: Whether this replica can tell the call's latency from a wait.
         idle: Runs that wait, and returns whether the call is still authorized. Set if the caller asks for one.
+        request: The parsed request, from which a denial takes the name of its target.
         waker: Resumes the call. It is set once the intake loop has started the call.
     """
 
@@ -163,6 +164,7 @@ class Call:
     peer: str = ""
     started_at: float = 0
     held_at: float | None = None
+    request: object = field(default=None, repr=False)
     is_timed: bool = True
     idle: Callable[[Call, Steps[None]], Steps[bool]] | None = None
     waker: Waker = field(init=False, repr=False, compare=False)

@@ -47,7 +47,7 @@ CHANGES = {
     "pool": (POOL, replace(POOL, version=-1, policy=c.FGD), "policy: SPREAD -> FGD"),
     "pool deleted": (POOL, pools.DeletePool("burst"), "deleted; was policy=SPREAD"),
     "node moved": (POOL, pools.MoveNodes(("n1",), "burst"), 'pool: "" -> burst'),
-    "rate limit": (limit(60), limit(90), "spec.rates[0].amount: 60 -> 90"),
+    "rate limit": (limit(60), limit(90), "spec.rates.requests/min: 60 -> 90"),
     "price": (prices(4 * 10**10), prices(5 * 10**10), "cpu: 0.04 -> 0.05"),
     "resize": (cpu_request(), c.Resize(1, 1, "a1", CPU_2), "demand.cpu: 1 -> 2"),
     "release": (cpu_request(), c.Release(1, 1, "a1"), "state: ACTIVE -> ENDED, reason=RELEASED"),

@@ -1,6 +1,7 @@
 """Summaries give amounts in display units."""
 
 import re
+from dataclasses import make_dataclass, replace
 
 import pytest
 
@@ -9,7 +10,7 @@ from raftalloc.audit.values import to_value
 from raftalloc.core.model import events
 from raftalloc.core.model.commands import HIGH
 from raftalloc.core.model.quotas import adjustments
-from raftalloc.core.model.quotas.periods import MONTH
+from raftalloc.core.model.quotas.periods import MONTH, ROLLING
 from raftalloc.core.model.quotas.quota_spec import Budget, QuotaPassed, QuotaSpec
 from raftalloc.core.model.throttling.throttle import Rate
 from tests.core.support import specimens
@@ -69,3 +70,40 @@ def test_a_budget_is_described_in_hours():
         {"budgets": [to_value(Budget("gpu", hours * 3_600_000, MONTH))]} for hours in (1195, 1440)
     )
     assert "1195h -> 1440h" in describe_change(after, before)
+
+
+REQUESTS, TOKENS = Rate("requests", 600, 60_000, 600), Rate("tokens", 9000, 60_000, 9000)
+MONEY, HOURS = Budget("cost", 500 * 10**9), Budget("gpu", 60 * 3_600_000)
+GROW = adjustments.Adjustment("grow", (BUSY, SLOW), adjustments.LIMIT, 200, share=True)
+OTHER = replace(GROW, name="other")
+LIST_CHANGES = [
+    ("rates", [REQUESTS, TOKENS], [TOKENS], "rates.requests/min: 600 -> (unset)"),
+    ("rates", [TOKENS], [replace(TOKENS, burst=5)], "rates.tokens/min.burst: (unset) -> 5"),
+    ("budgets", [MONEY, HOURS], [HOURS], "budgets.cost/month: 500 -> (unset)"),
+    (
+        "workflow_budgets",
+        [HOURS],
+        [replace(HOURS, period=ROLLING, length_ms=7_200_000), HOURS],
+        "workflow_budgets.gpu/2h: (unset) -> 60h",
+    ),
+    (
+        "adjustments",
+        [OTHER, GROW],
+        [replace(GROW, by=300), OTHER],
+        "adjustments.grow.by: 20% -> 30%",
+    ),
+    ("adjustments", [OTHER, GROW], [GROW, OTHER], "reordered"),
+    (
+        "conditions",
+        [BUSY, SLOW],
+        [SLOW],
+        "conditions: [measure=FLEET amount=70.5%; measure=WAITS amount=5m] -> [measure=WAITS amount=5m]",
+    ),
+]
+
+
+@pytest.mark.parametrize(("field", "before", "after", "summary"), LIST_CHANGES)
+def test_list_items_are_not_compared_by_position(field, before, after, summary):
+    settings = make_dataclass("Settings", [field])
+    previous, value = (to_value(settings(tuple(items))) for items in (before, after))
+    assert describe_change(value, previous) == summary

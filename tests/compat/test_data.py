@@ -78,6 +78,13 @@ def test_encrypted_backup_restores(deployment, release, free_ports):
 REWORDED = {
     "period_ms=60000 ": "period=1m ",
     "period_ms=1000 ": "period=1s ",
+    "[0].dimension=requests spec.rates[0].amount=600 spec.rates[0].period=1m ": ".requests/min=",
+    "[0].dimension=requests spec.rates[0].amount=6000 spec.rates[0].period=1s ": ".requests/s=",
+    "=spec.rates[0].burst=": "=",
+    "[0].kind=tokens.billed allowance.budgets[0].amount": ".tokens.billed/day",
+    " allowance.budgets[0].period=DAY": "",
+    "[0].kind=cost allowance.workflow_budgets[0].amount": ".cost/lifetime",
+    " allowance.workflow_budgets[0].period=LIFETIME": "",
     "devices.0=500": "devices.0=0.5",
     'prices[0].kind: (unset) -> cpu, prices[0].node_class: (unset) -> "", prices[0].price': "cpu",
     'prices[1].kind: (unset) -> gpu, prices[1].node_class: (unset) -> "", prices[1].price': "gpu",

@@ -75,6 +75,7 @@ class Authorizer:
         Sets the call's principal, authority and scope. Raises Unauthenticated, Forbidden or
         Overloaded.
         """
+        call.request = request
         self.authorize(rpc, call)
         if call.refusal is not None:
             return

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf import text_format
 
 from raftalloc.audit.catalog import DENIAL_CODES
+from raftalloc.audit.values import redact
 from raftalloc.core.encoding.results import filter_by_field
 from raftalloc.core.model.cluster import audit
 from raftalloc.core.model.cluster.audit import RecordCall
@@ -15,7 +18,7 @@ from raftalloc.errors import RaftallocError, Unauthenticated
 from raftalloc.values.text import escape_invisible
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator
 
     from google.protobuf.message import Message
 
@@ -31,6 +34,11 @@ if TYPE_CHECKING:
 RECORDED_CLASSES: Final = (audit.CLUSTER, audit.DISCLOSURE)
 """The audit classes of the RPCs that `CallAuditor.serve` records."""
 _TEXT_MAX: Final = 256
+_TARGETS_MAX: Final = 10
+_NAME_FIELDS: Final = ("name", "principal", "quota", "agent_type", "node_id")
+"""The request fields that can name the object of a call, best first."""
+_OBJECT_FIELDS: Final = ("nodes", "deleted", "limit", "binding")
+"""The request fields that hold such objects."""
 
 
 class CallAuditor:
@@ -55,7 +63,13 @@ class CallAuditor:
         """Record a call that failed with Forbidden or Unauthenticated."""
         is_unknown = isinstance(error, Unauthenticated)
         self._metrics.record_denials("unauthenticated" if is_unknown else "forbidden")
-        command = self._command(audit.DENIAL, rpc.name, audit.DENIED, detail=_clean(str(error)))
+        # An unknown caller may not add records to the history of a name.
+        names = () if is_unknown else islice(_find_targets(call.request), _TARGETS_MAX)
+        target, *others = [_clean(redact(name[:_TEXT_MAX])) for name in names] or [""]
+        detail = _clean(str(error))
+        if others:
+            detail += _clean(f"; its other targets include {', '.join(others)}")
+        command = self._command(audit.DENIAL, rpc.name, audit.DENIED, detail=detail, target=target)
         self._log.add(_clean(call.principal), command)
 
     def count_ownership_denials(self, entry: AppliedEntry) -> None:
@@ -120,6 +134,19 @@ class CallAuditor:
     def _command(self, category: str, method: str, outcome: str, **fields: Any) -> RecordCall:
         now_ms = self._clock.now_ms()
         return RecordCall(category, method, outcome, self._replica_id, now_ms, **fields)
+
+
+def _find_targets(request: object) -> Iterator[str]:
+    """Yield the names of the quotas, limits or other objects that a request refers to."""
+    for field in _NAME_FIELDS:
+        name = getattr(request, field, None)
+        if name and isinstance(name, str):
+            yield name
+            return
+    for field in _OBJECT_FIELDS:
+        if found := getattr(request, field, None):
+            for item in found[:_TARGETS_MAX] if isinstance(found, Sequence) else [found]:
+                yield from _find_targets(item)
 
 
 def _roles(members: Sequence[RaftMember], leader_id: str) -> tuple[tuple[str, str], ...]:

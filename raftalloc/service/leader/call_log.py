@@ -48,7 +48,7 @@ class CallTally:
     def add(self, principal: str, call: RecordCall) -> None:
         """Count a call in the most specific record that exists or has room."""
         records = self._by_category.setdefault(call.category, {})
-        detail = f"{call.target} {call.detail}" if call.category == CLUSTER else ""
+        detail = f"{call.target} {call.detail}" if call.category == CLUSTER else call.target
         key: tuple[str, ...] = (call.category, call.outcome, principal, call.method, detail)
         if key not in records and len(records) >= DETAILED_MAX:
             if key[:3] not in records and len(records) >= 2 * DETAILED_MAX:

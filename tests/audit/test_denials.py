@@ -1,0 +1,37 @@
+"""A denied call is recorded under the name of its target."""
+
+import asyncio
+
+import pytest
+
+from raftalloc.api.v1 import audit_pb2, quotas_pb2
+from raftalloc.errors import Forbidden
+from raftalloc.service.leader import call_log
+from tests.server.auth.support import apply, request, run, two_tenants
+from tools.support.waiting import WAIT_TIMEOUT_S
+
+
+def test_each_denied_attempt_names_its_quota(monkeypatch):
+    monkeypatch.setattr(call_log, "REPORT_SECONDS", 0.1)
+
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        viewer = await harness.as_principal("viewer", "viewer")
+        attempts = (
+            risk.quotas.delete_quota(quotas_pb2.DeleteQuotaRequest(agent_type="trading")),
+            risk.allocator.allocate(request("trading")),
+            apply(viewer, "risk"),
+            apply(viewer, "trading"),
+        )
+        for attempt in attempts:
+            with pytest.raises(Forbidden):
+                await attempt
+        denials = audit_pb2.AuditReadRequest(filter=audit_pb2.AuditFilter(kinds=["denial"]))
+        records = []
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while len(records) < len(attempts):
+                await asyncio.sleep(call_log.REPORT_SECONDS)
+                records = (await harness.admin.audit.read(denials)).records
+        assert [record.name for record in records] == ["trading", "trading", "risk", "trading"]
+
+    run(scenario)
