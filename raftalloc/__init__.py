@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
+    from raftalloc.client.model.history import HistoryPeriod
     from raftalloc.client.model.listings import Node, PendingRequest
     from raftalloc.client.model.placement import (
         Affinity,
@@ -100,6 +101,7 @@ _EXPORT_MODULES = {
     "Forbidden": "raftalloc.errors",
     "GangLayout": "raftalloc.client.model.placement",
     "GangRole": "raftalloc.client.model.placement",
+    "HistoryPeriod": "raftalloc.client.model.history",
     "HistoryRecord": "raftalloc.client.model.results",
     "InvalidRequest": "raftalloc.errors",
     "KindQuota": "raftalloc.client.model.results",
@@ -166,6 +168,7 @@ __all__ = [
     "GangLayout",
     "GangRole",
     "GpuCard",
+    "HistoryPeriod",
     "HistoryRecord",
     "InvalidRequest",
     "KindQuota",

@@ -23,6 +23,7 @@ and violated invariants are assertion failures that stop the replica.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -181,15 +182,26 @@ class Compacted(RaftallocError):
         asked_index: The requested index.
         lowest_index: The first later index that is available.
         restored: Whether a restore lost the index. Events read just before it may be undone.
+        kept_from_ms: For a query of a past state, the oldest time that it can use; otherwise 0.
     """
 
     @_fields_in_args
-    def __init__(self, asked_index: int, lowest_index: int, restored: bool = False) -> None:
-        super().__init__(
-            f"index {asked_index} was lost in a restore; the log continues at {lowest_index}"
-            if restored
-            else f"index {asked_index} is compacted; the oldest available index is {lowest_index}"
-        )
+    def __init__(
+        self, asked_index: int, lowest_index: int, restored: bool = False, kept_from_ms: int = 0
+    ) -> None:
+        message = f"index {asked_index} is compacted; the oldest available index is {lowest_index}"
+        if restored:
+            message = (
+                f"index {asked_index} was lost in a restore; the log continues at {lowest_index}"
+            )
+        elif kept_from_ms:
+            start = datetime.fromtimestamp(kept_from_ms / 1000, UTC)
+            message = (
+                f"past states are kept only from {start:%Y-%m-%dT%H:%M:%S}.{kept_from_ms % 1000:03}Z; "
+                f"the oldest available index is {lowest_index}"
+            )
+        super().__init__(message)
+        self.kept_from_ms = kept_from_ms
         self.restored = restored
         self.asked_index = asked_index
         self.lowest_index = lowest_index

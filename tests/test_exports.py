@@ -34,6 +34,7 @@ PUBLIC = [
     "GangLayout",
     "GangRole",
     "GpuCard",
+    "HistoryPeriod",
     "HistoryRecord",
     "InvalidRequest",
     "KindQuota",

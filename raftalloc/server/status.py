@@ -183,5 +183,6 @@ def error_details(error: Exception) -> types_pb2.Rejection | None:
     if isinstance(error, Compacted):
         numbers = {"asked_index": error.asked_index, "lowest_index": error.lowest_index}
         numbers |= {"restored": 1} if error.restored else {}
+        numbers |= {"kept_from_ms": error.kept_from_ms} if error.kept_from_ms else {}
         return types_pb2.Rejection(code="COMPACTED", message=str(error), numbers=numbers)
     return None

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.analytics.rollups.measures import DAY_MS
+from raftalloc.api.json_form import to_json
 from raftalloc.api.v1 import allocator_pb2, events_pb2, rollups_pb2, types_pb2
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.model import rejections
@@ -47,6 +48,7 @@ class Work:
     ended_ms: int = 0
     preempted: bool = False
     detail: str = ""
+    periods: list[object] = field(default_factory=list)
 
 
 async def list_workflows(client: Client, arguments: Arguments) -> dict[str, object]:
@@ -150,6 +152,7 @@ def _allocations(
             granted_ms=row.granted_ms,
             ended_ms=row.ended_ms,
             preempted=row.preempted,
+            periods=[to_json(period) for period in row.periods],
         )
         for row in rows
     }

@@ -82,8 +82,8 @@ class History:
         self._end_ms = 0 if until_ms >= reader.now_ms else until_ms
         self._bounds = reader.query(Query((), from_ms, self._end_ms))
         self._warnings.update(dict.fromkeys(self._bounds.warnings))
-        self.kept_from_ms = self._bounds.complete_from_ms
         self.until_ms = self._bounds.until_ms
+        self.kept_from_ms = min(self._bounds.complete_from_ms, self.until_ms)
         first_ms = self._bounds.first_ms or self.until_ms
         self.start_ms = min(max(self._bounds.from_ms, first_ms), self.until_ms)
 
@@ -193,7 +193,7 @@ class History:
         return analytics_pb2.AnalysisPeriod(
             from_ms=self._bounds.from_ms,
             until_ms=self.until_ms,
-            complete_from_ms=max([self.kept_from_ms, *restores]),
+            complete_from_ms=max(self._bounds.complete_from_ms, self.kept_from_ms, *restores),
             first_ms=self.start_ms,
         )
 
@@ -218,7 +218,8 @@ class History:
             Query(measures, from_ms, self._end_ms, by, step_ms, filters, view.quota, view.level)
         )
         if result.complete_from_ms > from_ms:
-            self.kept_from_ms = max(self.kept_from_ms, result.complete_from_ms)
+            complete_from_ms = min(result.complete_from_ms, result.until_ms)
+            self.kept_from_ms = max(self.kept_from_ms, complete_from_ms)
         self._warnings.update(dict.fromkeys(result.warnings))
         return result
 

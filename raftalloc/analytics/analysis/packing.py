@@ -179,7 +179,7 @@ class Packing:
         until_ms = reader.now_ms + 1
         limit = min(GRANTS_MAX, COMPARISONS_MAX // max(1, int(self._exists.sum())))
         (count,) = self._history.totals(("grants",), ()).get((), (0,))
-        if count > limit or reader.complete_from_ms(from_ms, until_ms, ENDED) > from_ms:
+        if count > limit or reader.complete_from_ms(from_ms, ENDED) > from_ms:
             return None
         frames = [reader.fold.allocations.history(), writer.ended_frame()]
         chunks = find_chunks(writer.store, ENDED, HISTORY_ROWS, from_ms, until_ms)

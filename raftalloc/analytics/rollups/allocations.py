@@ -49,17 +49,26 @@ from raftalloc.analytics.rollups.reservations import Draw, Reservations
 from raftalloc.analytics.rollups.spans import count_spans
 from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Detached, Resized
 
-NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "reservation_id")
-GRANT_NAMES: Final = ("agent_id", "workflow_id", "agent_type", "node_id")
-"""With `NUMBERS`, `demand`, `suppliers`, `replaces`, `payer` and `END_IMPOSED`, the columns that `insert` needs."""
+NUMBERS: Final = (
+    "allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "reservation_id", "priority",
+)  # fmt: skip
+GRANT_NAMES: Final = ("agent_id", "workflow_id", "agent_type", "node_id", "principal")
+"""With `NUMBERS`, `demand`, `devices`, `suppliers`, `replaces`, `payer` and `END_IMPOSED`, the input of `insert`."""
 _CODES: Final = (
-    *GRANT_NAMES, "demand", "sites", "payer", AGENT, WORKFLOW, PATH, CAUSE, POOL, SHAPE,
+    *GRANT_NAMES, "demand", "devices", "sites", "payer", AGENT, WORKFLOW, PATH, CAUSE, POOL, SHAPE,
 )  # fmt: skip
 END_IMPOSED: Final = "end_imposed"
 _IS_CHARGED: Final = "is_charged"
 _POSTED: Final = ("reservation_id", "demand", "sites", AGENT, WORKFLOW, PATH, CAUSE, SHAPE)
-_HISTORY_NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms", "ends_ms")
-_HISTORY: Final = (*_HISTORY_NUMBERS, *GRANT_NAMES, "demand", PATH, POOL)
+SINCE: Final = "since_ms"
+"""The start of the period for which a row's size, place and billing hold. See `periods`."""
+RESIZED: Final = "RESIZED"
+BILLING_CHANGED: Final = "BILLING_CHANGED"
+_HISTORY_NUMBERS: Final = (
+    "allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "priority", SINCE,
+)  # fmt: skip
+_HISTORY: Final = (*_HISTORY_NUMBERS, *GRANT_NAMES, "demand", "devices", PATH, POOL)
+_PERIOD: Final = ("allocation_id", "index", SINCE, "node_id", "demand", "devices", PATH, POOL)
 HISTORY_NUMERIC: Final = (*_HISTORY_NUMBERS, "ended_ms", "preempted")
 
 
@@ -74,10 +83,11 @@ class Allocations:
         self._names = names
         self._labels = labels
         self._reservations = reservations
-        self._live: Columns = {name: np.zeros(0, np.int64) for name in NUMBERS}
+        self._live: Columns = {name: np.zeros(0, np.int64) for name in (*NUMBERS, SINCE)}
         self._live |= {name: np.zeros(0, np.int32) for name in _CODES}
         self._live |= {name: np.zeros(0, np.bool_) for name in (_IS_CHARGED, END_IMPOSED)}
         self._postings: list[Columns] = []
+        self._ended_periods: list[Columns] = []
         self.migrations = Migrations()
         self.victims: set[int] = set()
         """The allocations with a preemption notice, which a well-behaved holder then releases."""
@@ -97,13 +107,15 @@ class Allocations:
         grants |= {"index": events.indices, "granted_ms": events.times}
         grants |= {
             "demand": events.vectors("demand"),
+            "devices": events.vectors("devices"),
+            "priority": events.numbers("priority"),
             "suppliers": events.string_lists("suppliers"),
             "payer": grants["agent_type"],
             END_IMPOSED: events.numbers(END_IMPOSED),
         }
         self.insert(grants, events.times)
         grants[AT] = events.times
-        grants[PRIORITY] = self._label_numbers(events.numbers("priority"), str)
+        grants[PRIORITY] = self._label_numbers(grants["priority"], str)
         if grants["replaces"].any():
             moved = take(grants, grants["replaces"] > 0)
             ids = moved["allocation_id"].tolist()
@@ -132,6 +144,7 @@ class Allocations:
         grants[WORKFLOW] = admissions[WORKFLOW].admit_codes(names, grants["workflow_id"])
         grants["sites"] = names.convert(grants["suppliers"], self._labels.locate)
         grants[_IS_CHARGED] = np.ones(len(drawn_from), np.bool_)
+        grants[SINCE] = np.broadcast_to(at_ms, len(drawn_from))
         self._label(grants)
         self._post(grants, at_ms, +1)
         ids = np.concatenate([self._live["allocation_id"], grants["allocation_id"]])
@@ -189,6 +202,7 @@ class Allocations:
         resumed = np.flatnonzero(~self._live[_IS_CHARGED][rows] & ((ends == 0) | (ends > times)))
         if len(resumed):
             rows, first = np.unique(rows[resumed], return_index=True)
+            self._end_periods(rows, times[resumed[first]])
             self._live[_IS_CHARGED][rows] = True
             self._post(take(self._live, rows), times[resumed[first]], +1)
 
@@ -215,10 +229,11 @@ class Allocations:
             is_known, rows = self._find(np.array([event.allocation_id for event in events]))
             changes = {
                 "demand": self._names.encode(event.demand for event in events),
+                "devices": self._names.encode(event.devices for event in events),
                 "node_id": self._names.encode(event.node_id for event in events),
                 "sites": self._names.encode(self._labels.locate(each.suppliers) for each in events),
             }
-            self._change(rows, take(changes, is_known), np.array(times)[is_known])
+            self._change(rows, take(changes, is_known), np.array(times)[is_known], RESIZED)
 
     def end(self, events: BatchDecoder, facts: Facts) -> tuple[Columns, Array]:
         """Remove allocations. Return their history rows, and the times of the ends that had none."""
@@ -226,6 +241,7 @@ class Allocations:
         ended = take(self._live, rows)
         ended[AT], reasons = events.times[is_known], events.strings("reason")[is_known]
         self._post(ended, ended[AT], -1)
+        history = self._to_history(ended)
         self._remove(rows)
         is_preempted = reasons == self._names[PREEMPTED]
         if self.victims:
@@ -237,7 +253,7 @@ class Allocations:
             facts.add_columns(measures.PREEMPTIONS, preempted, np.ones_like(preempted[AT]))
             parts, amounts = self._split(preempted)
             count_spans(facts, measures.LOST_WORK, parts, amounts, parts["granted_ms"])
-        history = _to_history(ended) | {"preempted": is_preempted}
+        history["preempted"] = is_preempted
         return {**history, "ended_ms": ended[AT], "reason": reasons}, events.times[~is_known]
 
     def overdue(self, now_ms: int) -> tuple[Array, Array]:
@@ -250,6 +266,7 @@ class Allocations:
     def stop(self, rows: Array, at_ms: Array | int) -> None:
         """Stop charging for some rows. They stay live until their end is recorded."""
         self._post(take(self._live, rows), at_ms, -1)
+        self._end_periods(rows, at_ms)
         self._live[_IS_CHARGED][rows] = False
 
     def post_levels(self, rows: Array, at_ms: int, sign: int) -> None:
@@ -291,21 +308,34 @@ class Allocations:
         parts, amounts = self._split(postings)
         facts.add_columns(measures.ALLOCATED, parts, amounts * parts["sign"])
 
+    def take_ended_periods(self) -> list[Columns]:
+        """Remove and return the periods that changes have ended since the last call."""
+        periods, self._ended_periods = self._ended_periods, []
+        return periods
+
     def history(self) -> Frame:
         """Return the live allocations in the form of the rows that `end` returns."""
-        columns = _to_history(self._live)
+        columns = self._to_history(self._live)
         for name, value in (("ended_ms", 0), ("preempted", 0), ("reason", self._names[""])):
             columns[name] = np.broadcast_to(value, len(self))
         return self._names.frame(columns, HISTORY_NUMERIC)
 
     def save(self) -> Frame:
-        return self._names.frame(self._live, (*NUMBERS, _IS_CHARGED, END_IMPOSED))
+        return self._names.frame(self._live, (*NUMBERS, SINCE, _IS_CHARGED, END_IMPOSED))
 
-    def load(self, saved: Frame, names: Names) -> None:
+    def load(self, saved: Frame, names: Names, saved_ms: int) -> None:
         """Replace the allocations, and use the codes of `names` from now on."""
         self._names = names
-        # Checkpoints of 0.5.0 and earlier lack this column.
-        columns = {END_IMPOSED: np.zeros(len(saved), np.bool_), **saved.columns}
+        # Checkpoints lack the first column before 0.6.0, and the others before 0.10.0.
+        defaults = {
+            END_IMPOSED: 0,
+            SINCE: saved_ms,
+            "priority": 0,
+            "principal": names[""],
+            "devices": names[()],
+        }
+        columns = {name: np.broadcast_to(value, len(saved)) for name, value in defaults.items()}
+        columns |= saved.columns
         for name, column in self._live.items():
             values = {name: saved.values[name]} if name in saved.values else {}
             adopted = names.adopt(Frame({name: columns[name]}, values))[name]
@@ -348,6 +378,7 @@ class Allocations:
             return
         is_known, rows = self._find(np.array(list(times)))
         at_ms = np.array(list(times.values()))[is_known]
+        self._end_periods(rows, at_ms)
         columns = take(self._live, rows)
         self._post(columns, at_ms, -1)
         yield
@@ -366,7 +397,33 @@ class Allocations:
         for name, column in self._live.items():
             self._live[name] = column[kept]
 
-    def _change(self, rows: Array, changes: Columns, at_ms: Array | int) -> None:
+    def _to_history(self, rows: Columns) -> Columns:
+        """Select the history's columns. It omits imposed ends, which say nothing about run times."""
+        history = {name: rows[name] for name in _HISTORY}
+        history["ends_ms"] = np.where(rows[END_IMPOSED], 0, rows["ends_ms"])
+        history["billed"] = self._billed_demands(rows)
+        return history
+
+    def _billed_demands(self, rows: Columns) -> Array:
+        unshared = self.migrations.without_shared(rows, self._names)["demand"]
+        return np.where(rows[_IS_CHARGED], unshared, self._names[()])
+
+    def _end_periods(self, rows: Array, at_ms: Array | int, reason: str = BILLING_CHANGED) -> None:
+        """Record what some rows have held and been billed for, before that changes."""
+        old = take(self._live, rows)
+        periods = {name: old[name] for name in _PERIOD}
+        periods["billed"] = self._billed_demands(old)
+        periods["ended_ms"] = np.maximum(old[SINCE], at_ms)
+        periods["reason"] = np.full(len(rows), self._names[reason])
+        has_lasted = periods["ended_ms"] > periods[SINCE]
+        if has_lasted.any():
+            self._ended_periods.append(take(periods, has_lasted))
+        self._live[SINCE][rows] = periods["ended_ms"]
+
+    def _change(
+        self, rows: Array, changes: Columns, at_ms: Array | int, reason: str = BILLING_CHANGED
+    ) -> None:
+        self._end_periods(rows, at_ms, reason)
         old = take(self._live, rows)
         new = old | changes
         self._label(new)
@@ -445,12 +502,6 @@ class Allocations:
 
     def _relocate(self, sites: Sequence[Site]) -> tuple[Site, ...]:
         return self._labels.locate(map(itemgetter(0), sites))
-
-
-def _to_history(rows: Columns) -> Columns:
-    """Select the history's columns. It omits imposed ends, which say nothing about run times."""
-    declared_ends = np.where(rows[END_IMPOSED], 0, rows["ends_ms"])
-    return {name: rows[name] for name in _HISTORY} | {"ends_ms": declared_ends}
 
 
 def _flatten(names: Names, codes: Array) -> tuple[Array, Array, list[Value]]:

@@ -19,7 +19,7 @@ from raftalloc.analytics.rollups.measures import ALLOCATED, CAPACITY, MEASURES, 
 DETAIL: Final = 0
 """Single facts. They make a period exact when it starts or ends inside a slice."""
 ENDED: Final = 1
-"""The history rows of ended allocations, and lists of their owners."""
+"""The history rows of ended allocations, lists of their owners, and ended periods."""
 SLICE: Final = 2
 """The summed facts of a minute, or of part of a busy one."""
 HOUR: Final = 3
@@ -31,6 +31,10 @@ BOUNDARY: Final = 6
 """Chunks of the finer tiers around billing boundaries. They are kept as long as days."""
 
 HISTORY_ROWS: Final = "rows"
+HISTORY_PERIODS: Final = "periods"
+"""The periods that a change to a live allocation ended. Its last period is part of its row."""
+UNBILLED: Final = "unbilled"
+"""In the `DAY` tier, chunks whose keys give the times for which nobody is billed."""
 HISTORY_OWNERS: Final = ("agent_id", "workflow_id")
 
 

@@ -218,6 +218,7 @@ class Fold:
         self._batch_events = self._batch_blocks = 0
         facts = self.facts
         self.allocations.settle(facts)
+        self.writer.periods += self.allocations.take_ended_periods()
         self.reservations.settle(facts)
         if not facts.count:
             return
@@ -287,7 +288,7 @@ class Fold:
     def _rename(self, allocations: Frame) -> None:
         """Start a new dictionary with only the values that these live allocations use."""
         self.names = Names()
-        self.allocations.load(allocations, self.names)
+        self.allocations.load(allocations, self.names, self.now_ms)
         self.facts, self.writer.facts = Facts(self.names), Facts(self.names)
         self._names_limit = len(self.names) * 3 // 2 + _SPARE_NAMES
 
@@ -408,6 +409,7 @@ class Fold:
                 part.post_levels(at_ms, sign, self.facts)
             for rows in self.in_batches(np.arange(len(self.allocations))):
                 self.allocations.post_levels(rows, at_ms, sign)
+        self.writer.write_unbilled(skipped.from_ms, skipped.until_ms)
         add_skipped(self.skipped, skipped)
 
     def _stop_overdue(self, now_ms: int) -> None:

@@ -154,7 +154,7 @@ class Reader:
                 warnings["start"] = (
                     f"the series starts later: older data needs steps of whole {unit}s"
                 )
-        complete_from_ms = self.complete_from_ms(ends[0], ends[1], DAY)
+        complete_from_ms = self.complete_from_ms(ends[0], DAY)
         skipped = self.skipped(ends[0], ends[1])
         notes = (*warnings.values(), *describe_skipped(skipped))
         return Period(
@@ -169,11 +169,11 @@ class Reader:
             if from_ms < each.until_ms and each.from_ms < until_ms
         ]
 
-    def complete_from_ms(self, from_ms: int, until_ms: int, tier: int) -> int:
-        """Return the time in a period from which neither events nor a tier's chunks are missing."""
+    def complete_from_ms(self, from_ms: int, tier: int) -> int:
+        """Return the time, `from_ms` or later, from which neither events nor a tier's chunks are missing."""
         kept_ms = self._writer.kept_from_ms[tier]
         deleted_ms = kept_ms if kept_ms > self._first_ms else 0
-        return min(until_ms, max(from_ms, self.fold.complete_from_ms, deleted_ms))
+        return max(from_ms, min(self.now_ms, max(self.fold.complete_from_ms, deleted_ms)))
 
     def totals(
         self, name: str, selection: Selection, period: Period, admission: Admission

@@ -36,7 +36,7 @@ def read_recent_work(reader: Reader) -> RecentWork:
         return RecentWork({}, [], {})
     rows = concatenate(parts)
     from_ms = rows["left_ms"].min() if _is_full(len(parts), len(rows["left_ms"])) else 0
-    from_ms = max(from_ms, reader.complete_from_ms(reader.now_ms - PERIOD_MS, reader.now_ms, ENDED))
+    from_ms = max(from_ms, reader.complete_from_ms(reader.now_ms - PERIOD_MS, ENDED))
     order = np.argsort(rows["agent_type"])
     codes, starts = np.unique(rows["agent_type"][order], return_index=True)
     run_times = {}

@@ -177,7 +177,7 @@ def _opening_events(state: State, index: int) -> Iterator[Event]:
 def _to_columns(allocations: list[Allocation], names: Names) -> Columns:
     columns = {
         name: names.encode([getattr(each, name) for each in allocations])
-        for name in (*GRANT_NAMES, "demand", "suppliers")
+        for name in (*GRANT_NAMES, "demand", "devices", "suppliers")
     }
     for name in (*NUMBERS, "replaces", END_IMPOSED):
         if name != "waited_ms":

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from raftalloc.analytics.rollups.allocations import HISTORY_NUMERIC
+from raftalloc.analytics.rollups.allocations import HISTORY_NUMERIC, SINCE
 from raftalloc.analytics.rollups.boundaries import Boundaries
 from raftalloc.analytics.rollups.chunks import (
     BOUNDARY,
@@ -17,11 +17,13 @@ from raftalloc.analytics.rollups.chunks import (
     DETAIL,
     ENDED,
     HISTORY_OWNERS,
+    HISTORY_PERIODS,
     HISTORY_ROWS,
     HOUR,
     OPENING,
     SLICE,
     TABLES,
+    UNBILLED,
     Chunk,
     ChunkStore,
     Table,
@@ -86,6 +88,7 @@ class Writer:
     Attributes:
         facts: The facts of the open slice.
         ended: Its history rows.
+        periods: Its ended periods.
         first_ms: The time of the first entry, or None before it.
         hour_ms: The start of the open hour. Earlier hours and days have their chunks.
         kept_from_ms: By tier, the time before which chunks may have been deleted.
@@ -97,6 +100,7 @@ class Writer:
         self._limits = limits
         self.facts = Facts(names)
         self.ended: list[Columns] = []
+        self.periods: list[Columns] = []
         self.first_ms: int | None = None
         self.hour_ms = 0
         self.kept_from_ms = dict.fromkeys(_GRANULES_MS, 0)
@@ -130,23 +134,39 @@ class Writer:
 
     def ended_frame(self) -> Frame:
         """Return the history rows of the open slice."""
-        self.ended = [concatenate(self.ended)] if self.ended else []
-        return self.facts.names.frame(self.ended[0] if self.ended else {}, HISTORY_NUMERIC)
+        return self._join(self.ended)
+
+    def periods_frame(self) -> Frame:
+        """Return the ended periods of the open slice."""
+        return self._join(self.periods)
+
+    def _join(self, parts: list[Columns]) -> Frame:
+        """Concatenate parts in place, so that the next query need not."""
+        parts[:] = [concatenate(parts)] if parts else []
+        return self.facts.names.frame(parts[0] if parts else {}, HISTORY_NUMERIC)
+
+    def write_unbilled(self, from_ms: int, until_ms: int) -> None:
+        if from_ms < until_ms:
+            self.store.put(Chunk(DAY, UNBILLED, from_ms, until_ms), pack(None))
 
     def close_slice(self) -> None:
         facts = self.facts
         ended = self.ended_frame()
-        if not (facts.count or len(ended)):
+        periods = self.periods_frame()
+        if not (facts.count or len(ended) or len(periods)):
             return
         self._serial += 1
         self.facts = Facts(facts.names)
         self.ended = []
+        self.periods = []
         for measure in facts.measures():
             columns = facts.columns(measure)
             assert columns is not None
             self._write_slice(measure, columns, facts.names)
         if len(ended):
             self._write_history(ended)
+        if len(periods):
+            self._put(self._history_chunk(HISTORY_PERIODS, periods, SINCE), periods)
         self._enforce_size()
 
     def advance(self, now_ms: int) -> None:
@@ -200,17 +220,20 @@ class Writer:
             rows |= {name: facts[name][origins] for name in table.narrow}
             self._put(Chunk(SLICE, table.name, *span), names.frame(rows))
 
-    def _write_history(self, ended: Frame) -> None:
-        columns = ended.columns
-        chunk = Chunk(
+    def _history_chunk(self, name: str, rows: Frame, start_column: str) -> Chunk:
+        columns = rows.columns
+        return Chunk(
             ENDED,
-            HISTORY_ROWS,
-            int(columns["granted_ms"].min()),
+            name,
+            int(columns[start_column].min()),
             int(columns["ended_ms"].max()),
             self._serial,
             int(columns["index"].min()),
             int(columns["index"].max()),
         )
+
+    def _write_history(self, ended: Frame) -> None:
+        chunk = self._history_chunk(HISTORY_ROWS, ended, "granted_ms")
         self._put(chunk, ended)
         for name in HISTORY_OWNERS:
             self.store.put(chunk._replace(name=name), pack(ended.used(name)[0]))

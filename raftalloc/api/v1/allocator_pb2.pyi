@@ -2257,6 +2257,7 @@ class Decision(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     """The event type: Granted, Queued, Refused, Preempting or Migrating."""
     index: _builtins.int
@@ -2307,6 +2308,10 @@ class Decision(_message.Message):
     def runner_up(self) -> Global___Candidate:
         """The scores of the second-best node."""
 
+    @_builtins.property
+    def wait(self) -> Global___PastWait:
+        """Set if the subject was looked up by its ID and had waited in the queue."""
+
     def __init__(
         self,
         *,
@@ -2328,14 +2333,57 @@ class Decision(_message.Message):
         policy: _builtins.str = ...,
         quota: _builtins.str = ...,
         reservation_id: _builtins.int = ...,
+        wait: Global___PastWait | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "estimate", b"estimate", "runner_up", b"runner_up"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "estimate", b"estimate", "runner_up", b"runner_up", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_ms", b"at_ms", "chosen", b"chosen", "estimate", b"estimate", "estimate_error_ms", b"estimate_error_ms", "event", b"event", "index", b"index", "node_id", b"node_id", "policy", b"policy", "preemptor_id", b"preemptor_id", "quota", b"quota", "request_id", b"request_id", "reservation_id", b"reservation_id", "resources", b"resources", "runner_up", b"runner_up", "runner_up_node_id", b"runner_up_node_id", "subject", b"subject", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_ms", b"at_ms", "chosen", b"chosen", "estimate", b"estimate", "estimate_error_ms", b"estimate_error_ms", "event", b"event", "index", b"index", "node_id", b"node_id", "policy", b"policy", "preemptor_id", b"preemptor_id", "quota", b"quota", "request_id", b"request_id", "reservation_id", b"reservation_id", "resources", b"resources", "runner_up", b"runner_up", "runner_up_node_id", b"runner_up_node_id", "subject", b"subject", "wait", b"wait", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Decision: _TypeAlias = Decision  # noqa: Y015
+
+@_typing.final
+class PastWait(_message.Message):
+    """A wait in the queue that has ended."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    QUEUED_MS_FIELD_NUMBER: _builtins.int
+    ENDED_MS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SHORTAGES_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    """The request that waited. Explain it at `queued_ms` for the details."""
+    queued_ms: _builtins.int
+    ended_ms: _builtins.int
+    outcome: _builtins.str
+    """GRANTED, or the reason that the request left without running, such as DEADLINE or CANCELLED."""
+    cause: _builtins.str
+    """What it first waited for, in words. Empty if the log does not record that."""
+    @_builtins.property
+    def shortages(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shortage]:
+        """The shortages and their holders when it was queued."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int = ...,
+        queued_ms: _builtins.int = ...,
+        ended_ms: _builtins.int = ...,
+        outcome: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        shortages: _abc.Iterable[_types_pb2.Shortage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "ended_ms", b"ended_ms", "outcome", b"outcome", "queued_ms", b"queued_ms", "request_id", b"request_id", "shortages", b"shortages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PastWait: _TypeAlias = PastWait  # noqa: Y015
 
 @_typing.final
 class Candidate(_message.Message):

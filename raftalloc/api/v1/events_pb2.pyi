@@ -470,6 +470,133 @@ class HistoryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class Period(_message.Message):
+        """A part of an allocation's life in which its size, place and billing did not change."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class ResourcesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        @_typing.final
+        class DevicesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        @_typing.final
+        class BilledResourcesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        START_MS_FIELD_NUMBER: _builtins.int
+        END_MS_FIELD_NUMBER: _builtins.int
+        END_REASON_FIELD_NUMBER: _builtins.int
+        KNOWN_FIELD_NUMBER: _builtins.int
+        RESOURCES_FIELD_NUMBER: _builtins.int
+        NODE_ID_FIELD_NUMBER: _builtins.int
+        DEVICES_FIELD_NUMBER: _builtins.int
+        QUOTA_FIELD_NUMBER: _builtins.int
+        BILLED_RESOURCES_FIELD_NUMBER: _builtins.int
+        BILLED_MS_FIELD_NUMBER: _builtins.int
+        start_ms: _builtins.int
+        """The time of the grant or change that began it, which can precede the time range."""
+        end_ms: _builtins.int
+        """The time at which it ended, or 0 if it continues."""
+        end_reason: _builtins.str
+        """RESIZED, BILLING_CHANGED or, for an unknown period, CONTINUED. The allocation's last period
+        has the allocation's `end_reason`.
+        """
+        known: _builtins.bool
+        """Whether the following fields are set. They are unknown for the time before an upgrade to
+        0.10.0, and for a period that ended before the retained history.
+        """
+        node_id: _builtins.str
+        quota: _builtins.str
+        """The quota that pays. For a draw, this is the reservation's."""
+        billed_ms: _builtins.int
+        """The time within the time range that the usage report counts."""
+        @_builtins.property
+        def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+            """The amounts held, by kind, in canonical units."""
+
+        @_builtins.property
+        def devices(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+            """The thousandths held of each GPU, by its number on the node."""
+
+        @_builtins.property
+        def billed_resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+            """The amounts that the usage report counts. They omit what a replacement shares with its
+            original, and are empty once an end time has passed in an outage.
+            """
+
+        def __init__(
+            self,
+            *,
+            start_ms: _builtins.int = ...,
+            end_ms: _builtins.int = ...,
+            end_reason: _builtins.str = ...,
+            known: _builtins.bool = ...,
+            resources: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+            node_id: _builtins.str = ...,
+            devices: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+            quota: _builtins.str = ...,
+            billed_resources: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+            billed_ms: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["billed_ms", b"billed_ms", "billed_resources", b"billed_resources", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "known", b"known", "node_id", b"node_id", "quota", b"quota", "resources", b"resources", "start_ms", b"start_ms"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Row(_message.Message):
         """One live or ended allocation."""
 
@@ -507,6 +634,9 @@ class HistoryResponse(_message.Message):
         WAITED_MS_FIELD_NUMBER: _builtins.int
         AGENT_TYPE_FIELD_NUMBER: _builtins.int
         PREEMPTED_FIELD_NUMBER: _builtins.int
+        PERIODS_FIELD_NUMBER: _builtins.int
+        PRIORITY_FIELD_NUMBER: _builtins.int
+        PRINCIPAL_FIELD_NUMBER: _builtins.int
         allocation_id: _builtins.int
         agent_id: _builtins.str
         workflow_id: _builtins.str
@@ -523,9 +653,17 @@ class HistoryResponse(_message.Message):
         agent_type: _builtins.str
         preempted: _builtins.bool
         """Whether it was preempted, or ended early after a preemption notice, as by a release."""
+        priority: _types_pb2.Priority.ValueType
+        """The priority class. Like `principal`, it is unset for a grant before the upgrade to 0.10.0."""
+        principal: _builtins.str
+        """The caller that requested it."""
         @_builtins.property
         def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-            """The amounts by kind, in canonical units."""
+            """The amounts of the last of `periods` or, if that is unknown, the allocation's latest."""
+
+        @_builtins.property
+        def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryResponse.Period]:
+            """The periods that overlap the time range, oldest first. A server before 0.10.0 sends none."""
 
         def __init__(
             self,
@@ -542,10 +680,13 @@ class HistoryResponse(_message.Message):
             waited_ms: _builtins.int = ...,
             agent_type: _builtins.str = ...,
             preempted: _builtins.bool = ...,
+            periods: _abc.Iterable[Global___HistoryResponse.Period] | None = ...,
+            priority: _types_pb2.Priority.ValueType = ...,
+            principal: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "preempted", b"preempted", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "periods", b"periods", "preempted", b"preempted", "principal", b"principal", "priority", b"priority", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -563,7 +704,9 @@ class HistoryResponse(_message.Message):
     to_ms: _builtins.int
     """The end of the time range."""
     complete_from_ms: _builtins.int
-    """Allocations that ended before this time may be missing. It equals `from_ms` if none is."""
+    """Allocations that ended before this time may be missing. It equals `from_ms` if none is, and
+    can be later than `to_ms`.
+    """
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
+from raftalloc.client.model.history import HistoryPeriod, periods_of, priority_of
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.sum_kinds import is_derived_kind
@@ -321,7 +322,7 @@ class HistoryRecord:
         agent_id: The holder.
         workflow_id: The workflow, if any.
         node_id: The node; empty if only providers supplied resources.
-        resources: Whole units by resource kind.
+        resources: Whole units by resource kind: its last size in the time range, if that is known.
         granted_at: Time of the grant.
         ended_at: End time, or None while live.
         end_reason: Reason code; empty while live.
@@ -329,6 +330,9 @@ class HistoryRecord:
         index: Log index of the grant.
         agent_type: The holder's agent type.
         preempted: Whether it was preempted, or ended early after a preemption notice.
+        periods: Each size that it had in the time range, oldest first.
+        priority: The priority class, such as "HIGH"; empty if it was not recorded.
+        principal: The caller that requested it; empty if it was not recorded.
     """
 
     allocation_id: int
@@ -343,6 +347,9 @@ class HistoryRecord:
     index: int
     agent_type: str = ""
     preempted: bool = False
+    periods: tuple[HistoryPeriod, ...] = ()
+    priority: str = ""
+    principal: str = ""
 
     @classmethod
     def of(cls, row: events_pb2.HistoryResponse.Row) -> HistoryRecord:
@@ -360,6 +367,9 @@ class HistoryRecord:
             waited=row.waited_ms / 1000,
             index=row.index,
             agent_type=row.agent_type,
+            periods=tuple(map(HistoryPeriod.of, periods_of(row))),
+            priority=priority_of(row),
+            principal=row.principal,
         )
 
 

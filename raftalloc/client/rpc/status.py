@@ -226,6 +226,7 @@ def _build_compacted(_: str, trailing: Trailing) -> RaftallocError:
         numbers.get("asked_index", 0),
         numbers.get("lowest_index", 0),
         restored="restored" in numbers,
+        kept_from_ms=numbers.get("kept_from_ms", 0),
     )
 
 

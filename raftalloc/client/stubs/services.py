@@ -412,4 +412,5 @@ class EventsService(generated.EventsService):
             yield response
             if not response.next_page_before:
                 return
+            page.to_ms = page.to_ms or response.to_ms  # All pages must cover the same period.
             page.page_before = response.next_page_before

@@ -8,7 +8,7 @@ from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
 from raftalloc.analytics.rates import MODES, PICOS_PER_MICRO, RATE_MAX, SUM, Rates
 from raftalloc.analytics.rollups.bills import bills_to_proto
 from raftalloc.analytics.rollups.history import HistoryQuery
-from raftalloc.api.v1 import events_pb2, ledger_pb2
+from raftalloc.api.v1 import events_pb2, ledger_pb2, types_pb2
 from raftalloc.core.columnar.columns import INT64_MAX
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX
@@ -23,6 +23,7 @@ from raftalloc.server.convert.rollups import (
 
 if TYPE_CHECKING:
     from raftalloc.analytics.rollups.history import HistoryPage
+    from raftalloc.analytics.rollups.periods import HeldPeriod
     from raftalloc.analytics.rollups.reader import Period
     from raftalloc.analytics.rollups.report import Report
 
@@ -84,7 +85,7 @@ def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
     response = ledger_pb2.ReportResponse(
         from_ms=period.from_ms,
         until_ms=period.until_ms,
-        complete_from_ms=_complete_from_ms(period, period.until_ms),
+        complete_from_ms=_complete_from_ms(period),
         lost=lost_to_proto(period.lost),
         scoped=report.is_scoped,
         api_usage=bills_to_proto(report.bills),
@@ -123,9 +124,9 @@ def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
     return response
 
 
-def _complete_from_ms(answer: Period | HistoryPage, until_ms: int) -> int:
+def _complete_from_ms(answer: Period | HistoryPage) -> int:
     """Return the time from which nothing was deleted, and nothing was lost in a restore."""
-    ends_of_losses = [min(end_ms, until_ms) for _, end_ms in answer.lost]
+    ends_of_losses = [end_ms for _, end_ms in answer.lost]
     return max([answer.complete_from_ms, *ends_of_losses])
 
 
@@ -157,7 +158,7 @@ def history_to_proto(query: HistoryQuery, page: HistoryPage) -> events_pb2.Histo
         next_page_before=page.next_before,
         from_ms=query.from_ms,
         to_ms=page.to_ms,
-        complete_from_ms=_complete_from_ms(page, page.to_ms),
+        complete_from_ms=_complete_from_ms(page),
         lost=lost_to_proto(page.lost),
     )
     for row in page.rows:
@@ -174,5 +175,23 @@ def history_to_proto(query: HistoryQuery, page: HistoryPage) -> events_pb2.Histo
             preempted=bool(row.preempted),
             index=row.index,
             waited_ms=row.waited_ms,
+            priority=types_pb2.Priority.ValueType(row.priority),
+            principal=row.principal,
+            periods=map(_period_to_proto, row.periods),
         )
     return response
+
+
+def _period_to_proto(period: HeldPeriod) -> events_pb2.HistoryResponse.Period:
+    message = events_pb2.HistoryResponse.Period(
+        start_ms=period.start_ms, end_ms=period.end_ms, end_reason=period.end_reason
+    )
+    if holding := period.holding:
+        message.known = True
+        message.resources.update(holding.demand)
+        message.node_id = holding.node_id
+        message.devices.update(holding.devices)
+        message.quota = holding.quota
+        message.billed_resources.update(holding.billed)
+        message.billed_ms = period.billed_ms
+    return message

@@ -26,12 +26,15 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rejections.codes import KEPT_FROM
 from raftalloc.core.query import views
 from raftalloc.service.fsm.event_log import is_first_block
 from raftalloc.service.fsm.indexing import find_allocation
 from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filter_events
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from raftalloc.core.model.records import Allocation, PendingRequestView
     from raftalloc.runtime.ports import EventReader
     from raftalloc.service.fsm.engine import Engine
@@ -57,6 +60,17 @@ class FinishedRequest:
     terminated: Terminated | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class RecordedWait:
+    """A request's `Queued` event, and its last withdrawal if any members left without a grant."""
+
+    queued: Queued
+    index: int
+    queued_ms: int
+    withdrawn_reason: str
+    withdrawn_ms: int
+
+
 class HistoryQueries:
     """Read-only queries that combine the current state with the event store."""
 
@@ -80,9 +94,10 @@ class HistoryQueries:
         lowest = await self._store.read(0, 1)
         was_issued = 0 < subject_id < self._engine.state.next_id
         is_pruned = was_issued and bool(lowest) and not is_first_block(lowest[0][1])
-        numbers: tuple[tuple[str, int], ...] = (
-            (("lowest_index", lowest[0][0]),) if is_pruned else ()
-        )
+        numbers: tuple[tuple[str, int], ...] = ()
+        if is_pruned:
+            oldest = entries.decode_block(lowest[0][1])
+            numbers = ("lowest_index", oldest.index), (KEPT_FROM, oldest.at_ms)
         if is_pruned and (live := views.allocation(self._engine.state, subject_id)):
             numbers += (("granted_index", live.index),)
         return Rejection(rejections.UNKNOWN_ALLOCATION, field, str(subject_id), numbers)
@@ -93,38 +108,53 @@ class HistoryQueries:
         Prefers a `Preempting` that was not cancelled, then `Granted`, then `Queued`. Returns None
         if the store has none.
         """
-        await self._engine.wait_stored(self._engine.index)
         queued = None
         spared = False
+        async for item in self._scan(subject_id):
+            match item.event:
+                case Spared(allocation_id=found) if found == subject_id:
+                    spared = True
+                case Preempting(allocation_id=found) if found == subject_id and not spared:
+                    return item.index, item.sequence
+                case Granted(allocation_id=found) if found == subject_id:
+                    return item.index, item.sequence
+                case Queued(request_id=found) if found == subject_id:
+                    queued = (item.index, item.sequence)
+                case _:
+                    continue
+        return queued
+
+    async def find_grant(self, allocation_id: int) -> tuple[Granted, int] | None:
+        """Return an allocation's grant and its time, or None if the store has none."""
+        async for item in self._scan(allocation_id):
+            if isinstance(item.event, Granted) and item.event.allocation_id == allocation_id:
+                return item.event, item.at_ms
+        return None
+
+    async def find_wait(self, request_id: int) -> RecordedWait | None:
+        """Return a request's time in the queue, or None if the store has no `Queued` event."""
+        reason = ""
+        withdrawn_ms = 0
+        async for item in self._scan(request_id):
+            match item.event:
+                case Withdrawn(request_id=found) if found == request_id and not reason:
+                    reason = item.event.reason
+                    withdrawn_ms = item.at_ms
+                case Queued(request_id=found) if found == request_id:
+                    return RecordedWait(item.event, item.index, item.at_ms, reason, withdrawn_ms)
+                case _:
+                    continue
+        return None
+
+    async def _scan(self, subject_id: int) -> AsyncIterator[LoggedEvent]:
+        """Yield the stored events about an allocation or request, newest first."""
+        await self._engine.wait_stored(self._engine.index)
         position = INDEX_MAX
         while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
                 for item in _events_about(entries.decode_block(data), subject_id):
-                    match item.event:
-                        case Spared(allocation_id=found) if found == subject_id:
-                            spared = True
-                        case Preempting(allocation_id=found) if found == subject_id and not spared:
-                            return index, item.sequence
-                        case Granted(allocation_id=found) if found == subject_id:
-                            return index, item.sequence
-                        case Queued(request_id=found) if found == subject_id:
-                            queued = (index, item.sequence)
-                        case _:
-                            continue
-        return queued
-
-    async def find_queued(self, request_id: int) -> tuple[int, Queued] | None:
-        """Return a request's `Queued` event with its index, or None if the store has none."""
-        await self._engine.wait_stored(self._engine.index)
-        position = INDEX_MAX
-        while blocks := await find_allocation(self._store, request_id, position, PAGE_BLOCKS):
-            for index, data in blocks:
-                position = index
-                for item in reversed(_events_about(entries.decode_block(data), request_id)):
-                    if isinstance(item.event, Queued) and item.event.request_id == request_id:
-                        return index, item.event
-        return None
+                    yield item
 
     async def block_at(self, index: int) -> bytes | None:
         """Return the block at `index`, or None if there is none."""

@@ -43,5 +43,10 @@ async def find_history_start(store: EventReader) -> tuple[int, int]:
     index = await find_oldest_state(store)
     if index is None:
         return 0, 0
+    return index, await find_time_from(store, index)
+
+
+async def find_time_from(store: EventReader, index: int) -> int:
+    """Return the time of the first block at or after an index, or 0 if there is none."""
     blocks = await store.read(index, 1)
-    return index, entries.decode_block(blocks[0][1]).at_ms if blocks else 0
+    return entries.decode_block(blocks[0][1]).at_ms if blocks else 0

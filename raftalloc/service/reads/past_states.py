@@ -26,7 +26,7 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.service.fsm.retention import first_index_since
-from raftalloc.service.reads.history_extent import find_oldest_state
+from raftalloc.service.reads.history_extent import find_oldest_state, find_time_from
 from raftalloc.service.reads.live_copy import LiveCopier
 from raftalloc.telemetry.logs import get_logger
 
@@ -192,7 +192,11 @@ class PastStates:
                 f"the event store is damaged: blocks are missing before index {block_index}"
             )
         start = await find_oldest_state(self._store, after=index)
-        return Compacted(index, self._engine.index if start is None else start)
+        return await self._compacted(index, self._engine.index if start is None else start)
+
+    async def _compacted(self, index: int, lowest_index: int) -> Compacted:
+        kept_from_ms = await find_time_from(self._store, lowest_index)
+        return Compacted(index, lowest_index, kept_from_ms=kept_from_ms)
 
     # Worker management
 
@@ -251,7 +255,7 @@ class PastStates:
                 await self._rewind(worker, index)
             # A time before the oldest block resolves to the base state, which may be later.
             if query.time_ms and await worker.call("time_ms") > query.time_ms:
-                raise Compacted(max(0, worker.index - 1), worker.index)
+                raise await self._compacted(max(0, worker.index - 1), worker.index)
             result: bytes = await worker.call(query.name, *query.arguments)
             return result
         except ReaderError as error:

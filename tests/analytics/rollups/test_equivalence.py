@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 import pytest
@@ -120,7 +121,7 @@ def test_the_capacity_model_follows_the_state_and_its_peaks(walk):
     assert followed == waiting
 
 
-def allocations_of(log) -> dict[int, dict]:
+def allocations_of(log, sized_at_ms: float = math.inf) -> dict[int, dict]:
     rows, now_ms = {}, 0
     for index, (entry, records) in enumerate(log, 1):
         now_ms = max(now_ms, entry.at_ms)
@@ -130,7 +131,7 @@ def allocations_of(log) -> dict[int, dict]:
                     "grant": event, "index": index, "from": now_ms, "to": 0, "demand": event.demand, "reason": "",
                     "node": event.node_id,
                 }  # fmt: skip
-            elif isinstance(event, Resized):
+            elif isinstance(event, Resized) and now_ms <= sized_at_ms:
                 rows[event.allocation_id].update(demand=event.demand, node=event.node_id)
             elif isinstance(event, Preempting | Spared):
                 rows[event.allocation_id]["notice"] = isinstance(event, Preempting)
@@ -156,9 +157,9 @@ def test_counts_equal_the_events(walk):
 
 def test_history_pages_list_every_overlapping_allocation_once(walk):
     log, reader = walk
-    everything = allocations_of(log)
-    agent = next(iter(everything.values()))["grant"].agent_id
+    agent = next(iter(allocations_of(log).values()))["grant"].agent_id
     for (from_ms, to_ms), agent_id in zip(periods(log), ("", agent, "", ""), strict=True):
+        everything = allocations_of(log, to_ms)
         expected = [
             (row["index"], number, row["demand"], row["from"], row["to"], row["reason"])
             for number, row in everything.items()

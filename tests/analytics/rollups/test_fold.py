@@ -269,6 +269,12 @@ def test_results_report_where_retained_data_begins(year):
 
 
 @pytest.mark.slow
+def test_period_before_the_retention_is_told_the_true_start(year):
+    assert read_history(year, HistoryQuery(to_ms=DAY_MS)).complete_from_ms == (420 - 7) * DAY_MS
+    assert year.query(Query(("allocated",), 0, DAY_MS)).complete_from_ms == 20 * DAY_MS
+
+
+@pytest.mark.slow
 def test_a_result_with_too_many_rows_is_refused(year, monkeypatch):
     monkeypatch.setattr(reader, "ROWS_MAX", 2000)
     with pytest.raises(InvalidRequest, match="longer step"):

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Cancel, Release, Renew, Resize
+from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.records import Allocation, PendingRequestView
-from raftalloc.core.model.rejections import describe
+from raftalloc.core.model.rejections import describe, suggest_remedy
 from raftalloc.service.reads.history import FinishedRequest, HistoryQueries
 from tests.service.support.fakes import Replica, cpu_request, node
 from tools.support.memory_store import MemoryStore
@@ -79,8 +80,9 @@ def test_pruned_id_is_not_reported_as_never_issued(run: Run):
         await store.prune(later.index)
         assert await queries.find(ended.allocation_id) is None
         gone = await queries.reject_unknown_id("id", ended.allocation_id)
-        assert gone.numbers == (("lowest_index", later.index),)
-        assert f"history before index {later.index}" in describe(gone)
+        assert gone.numbers == (("lowest_index", later.index), ("kept_from_ms", later.granted_ms))
+        assert f"history before {format_utc(later.granted_ms)}" in describe(gone)
+        assert f"`raftalloc audit log --name {ended.allocation_id}`" in suggest_remedy(gone)
         assert (await queries.reject_unknown_id("id", 999)).numbers == ()
         last = await granted(replica, "last")
         await replica.engine.wait_stored(last.index)

@@ -102,6 +102,7 @@ def test_pruned_position_reports_the_lowest_retained_index(run: Run):
             with pytest.raises(Compacted) as raised:
                 await past.query(at, "digest")
             assert raised.value.lowest_index == lowest
+            assert await past.query(LogPosition(time_ms=raised.value.kept_from_ms), "digest")
         for index in range(lowest, 41):
             assert (await past.query(LogPosition(index), "digest")).decode() == digests[index]
         await past.close()
@@ -217,6 +218,7 @@ def test_time_before_the_base_state_is_compacted(run: Run):
         with pytest.raises(Compacted) as raised:
             await past.query(LogPosition(time_ms=1_008_999), "digest")
         assert raised.value.lowest_index == 10
+        assert "kept only from 1970-01-01T00:16:" in str(raised.value)
         await past.close()
         await replica.close()
 

@@ -2,35 +2,31 @@
 
 from __future__ import annotations
 
-import csv
-import sys
+from functools import partial
+from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.events.history_formats import CsvExport, Row, print_table
+from raftalloc.cli.commands.events.retention import suggest_audit_log
 from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.core.model.cluster.restores import describe_loss
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.text import csv_cell
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable
+
     from raftalloc.cli.progress import ProgressBar
     from raftalloc.client.client import Client
 
 ROWS_DEFAULT: Final = 100
 _PAGE_ROWS: Final = 1_000
-_TABLE_COLUMNS: Final = (
-    "ID#", "AGENT", "WORKFLOW", "RESOURCES", "NODE", "WAITED#", "GRANTED", "HELD#", "END REASON",
-)  # fmt: skip
-_OPTIONAL_COLUMNS: Final = ("WAITED", "NODE", "WORKFLOW")
-CSV_COLUMNS: Final = (
-    "allocation_id", "agent_id", "agent_type", "workflow_id", "node_id", "resources", "waited_ms",
-    "granted", "ended", "end_reason", "index", "from", "to", "complete_from", "preempted",
-)  # fmt: skip
+_SPOOL_MEMORY_BYTES: Final = 4 << 20
 
 
 @report_command
@@ -49,17 +45,29 @@ def history(
         str, typer.Option(metavar="TIME", help="End of the period, in the same form. Default: now.")
     ] = "",
     limit: Annotated[
-        int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
-    ] = ROWS_DEFAULT,
+        int | None,
+        typer.Option(
+            min=0,
+            help=f"Maximum number of allocations; 0 for all. Default: {ROWS_DEFAULT}, or all with --csv.",
+        ),
+    ] = None,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
 ) -> None:
-    """List the allocations that were live at any time in a period, newest first."""
+    """List the allocations that were live at any time in a period, newest first.
+
+    An allocation that was resized has a row for each size.
+    """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
     agent = resolve_agent(connection, agent)
+    if limit is None:
+        limit = 0 if as_csv else ROWS_DEFAULT
 
     async def read(
-        client: Client, now_ms: int, progress: ProgressBar
+        add_rows: Callable[[Iterable[Row]], None],
+        client: Client,
+        now_ms: int,
+        progress: ProgressBar,
     ) -> events_pb2.HistoryResponse:
         request = events_pb2.HistoryRequest(
             agent_id=agent, workflow_id=workflow, page_size=min(limit, _PAGE_ROWS)
@@ -70,94 +78,59 @@ def history(
             request.to_ms = arguments.parse_past_time(until, field="until", now_ms=now_ms)
             if request.to_ms < request.from_ms:
                 raise InvalidRequest("until", "is before --since", "swap the two times")
-        return await _read_pages(client, request, limit, connection.timeout, progress)
+        pages = client.events.history_pages(request, timeout=connection.timeout)
+        coverage = await _read_pages(pages, limit, add_rows, progress)
+        coverage.from_ms = request.from_ms
+        return coverage
 
-    response = query_rollups(connection, read)
-    if response.complete_from_ms > response.from_ms:
-        start = output.format_brief_time(response.complete_from_ms)
-        output.print_line(
-            f"warning: allocations that ended before {start} may be missing", error=True
-        )
-    for lost in response.lost:
-        output.print_line(f"warning: {describe_loss(lost.from_ms, lost.until_ms)}", error=True)
     if as_csv:
-        _write_csv(response)
+        with SpooledTemporaryFile(_SPOOL_MEMORY_BYTES, "w+", encoding="ascii") as spool:
+            export = CsvExport(spool)
+            response = query_rollups(connection, partial(read, export.add))
+            export.print(response)
     else:
-        connection.show(response, lambda: _print_table(response))
+        rows: list[Row] = []
+        response = query_rollups(connection, partial(read, rows.extend))
+        response.rows.extend(rows)
+        connection.show(response, lambda: print_table(response))
+    _warn_of_gaps(response)
     if response.next_page_before and not connection.as_json:
         output.print_line("", note=f"showing the newest {limit}; --limit 0 lists all", error=as_csv)
 
 
 async def _read_pages(
-    client: Client,
-    request: events_pb2.HistoryRequest,
+    pages: AsyncIterator[events_pb2.HistoryResponse],
     limit: int,
-    timeout: float,
+    add_rows: Callable[[Iterable[Row]], None],
     progress: ProgressBar,
 ) -> events_pb2.HistoryResponse:
-    response = events_pb2.HistoryResponse(from_ms=request.from_ms)
-    async for page in client.events.history_pages(request, timeout=timeout):
-        response.to_ms = response.to_ms or page.to_ms
-        response.complete_from_ms = max(response.complete_from_ms, page.complete_from_ms)
-        response.lost.extend(each for each in page.lost if each not in response.lost)
-        response.rows.extend(page.rows)
-        rows = response.rows
-        if limit and len(rows) >= limit:
-            if len(rows) > limit or page.next_page_before:
-                del rows[limit:]
-                response.next_page_before = rows[-1].index
+    """Pass on up to `limit` rows, or all if it is 0. Return a response that says what they cover."""
+    coverage = events_pb2.HistoryResponse()
+    count = newest_index = 0
+    async for page in pages:
+        coverage.to_ms = coverage.to_ms or page.to_ms
+        coverage.complete_from_ms = max(coverage.complete_from_ms, page.complete_from_ms)
+        coverage.lost.extend(each for each in page.lost if each not in coverage.lost)
+        rows = page.rows[: limit - count] if limit else page.rows
+        add_rows(rows)
+        count += len(rows)
+        if limit and count == limit:
+            if len(rows) < len(page.rows) or page.next_page_before:
+                coverage.next_page_before = rows[-1].index
             break
-        if page.next_page_before:
-            newest = rows[0].index
-            progress.show("log entries read", newest - rows[-1].index, newest, f"{len(rows)} rows")
-    return response
+        if rows and page.next_page_before:
+            newest_index = newest_index or rows[0].index
+            entries_read = newest_index - rows[-1].index
+            progress.show("log entries read", entries_read, newest_index, f"{count} rows")
+    return coverage
 
 
-def _print_table(response: events_pb2.HistoryResponse) -> None:
-    rows = (
-        (
-            str(row.allocation_id),
-            row.agent_id,
-            row.workflow_id or "-",
-            output.format_amounts(row.resources),
-            row.node_id or "-",
-            output.format_duration(row.waited_ms),
-            output.format_brief_time(row.granted_ms),
-            output.format_duration(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
-            f"{row.end_reason} (preempted)"
-            if row.preempted and row.end_reason != "PREEMPTED"
-            else row.end_reason or "-",
-        )
-        for row in response.rows
-    )
-    output.print_table(output.table("", _TABLE_COLUMNS, rows, _OPTIONAL_COLUMNS))
-    if response.to_ms:  # An older replica does not state the period.
-        start = output.format_brief_time(response.from_ms) if response.from_ms else "the beginning"
-        coverage = "Complete."
-        if response.complete_from_ms > response.from_ms:
-            coverage = f"Complete from {output.format_brief_time(response.complete_from_ms)}."
+def _warn_of_gaps(response: events_pb2.HistoryResponse) -> None:
+    if response.complete_from_ms > response.from_ms:
+        start = output.format_brief_time(response.complete_from_ms)
         output.print_wrapped(
-            f"Period: {start} to {output.format_brief_time(response.to_ms)}. {coverage}"
+            f"warning: allocations that ended before {start} may be missing", error=True
         )
-
-
-def _write_csv(response: events_pb2.HistoryResponse) -> None:
-    period = [*map(output.csv_time, (response.from_ms, response.to_ms, response.complete_from_ms))]
-    writer = csv.writer(sys.stdout, lineterminator="\n")
-    writer.writerow(CSV_COLUMNS)
-    for row in response.rows:
-        names = row.agent_id, row.agent_type, row.workflow_id, row.node_id
-        writer.writerow(
-            (
-                row.allocation_id,
-                *map(csv_cell, names),
-                output.format_amounts(row.resources, exact=True),
-                row.waited_ms,
-                output.csv_time(row.granted_ms),
-                output.csv_time(row.ended_ms),
-                row.end_reason,
-                row.index,
-                *period,
-                str(row.preempted or row.end_reason == "PREEMPTED").lower(),
-            )
-        )
+        suggest_audit_log(response.complete_from_ms)
+    for lost in response.lost:
+        output.print_line(f"warning: {describe_loss(lost.from_ms, lost.until_ms)}", error=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -12,15 +13,17 @@ from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.events import access_events, limit_events, pool_events
 from raftalloc.cli.commands.events.history import history
+from raftalloc.cli.commands.events.retention import suggest_audit_log
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import resolve_agent
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.core.model.event_enums import with_enum_names
 from raftalloc.core.model.quotas.periods import format_unit_seconds
+from raftalloc.core.model.scheduling.wait_causes import describe_wait_cause
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Mapping, Sequence
 
     from raftalloc.client.client import Client
 
@@ -228,15 +231,38 @@ def timeline(
         workflow_id=workflow, agent_id=resolve_agent(connection, agent)
     )
     found, truncated = connection.call(lambda client: client.events.timeline_latest(request, limit))
-    for event in reversed(found.events):
-        show_event(event, as_json=connection.as_json)
+    events = found.events[::-1]
+    if events and sys.stdout.isatty() and not connection.as_json:
+        _print_timeline(events)
+    else:
+        for event in events:
+            show_event(event, as_json=connection.as_json)
     if truncated:
         output.print_line(f"showing the latest {limit}; --limit 0 lists all", error=True)
     elif found.complete_from_ms:
         start = output.format_time(found.complete_from_ms)
         output.print_line(f"warning: events before {start} are no longer kept", error=True)
+        suggest_audit_log(found.complete_from_ms)
     elif not found.events:
         output.print_line("no events match; names must be given in full", error=True)
+
+
+def _print_timeline(events: Sequence[events_pb2.Event]) -> None:
+    columns = ("TIME", "RECORD", "EVENT", "ID#", "AGENT", "WORKFLOW", "NODE", "DETAILS")
+    rows = (
+        (
+            output.format_brief_time(event.at_ms),
+            f"{event.index}/{event.sequence}",
+            event.type,
+            str(event.subject or "-"),
+            event.agent_id or "-",
+            event.workflow_id or "-",
+            event.node_id or "-",
+            format_details(event) or EVENT_LABELS.get(event.type, "-"),
+        )
+        for event in events
+    )
+    output.print_table(output.table("", columns, rows, ("NODE", "WORKFLOW", "RECORD")))
 
 
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
@@ -275,6 +301,7 @@ def format_details(event: events_pb2.Event) -> str:
         parts.append(f"retry at {output.format_time(detail['retry_ms'])}")
     parts += _quota_details(event.type, detail)
     parts += [str(detail[name]) for name in ("reason", "code", "replica_id") if detail.get(name)]
+    parts += _wait_details(event.type, detail)
     if event.type == "NodeThrottled":
         parts += [
             f"({kind} threshold {percent}%)" for kind, percent in detail["thresholds"].items()
@@ -304,6 +331,20 @@ def format_details(event: events_pb2.Event) -> str:
     if event.type == "NodeStateChanged":
         parts.append(output.enum_name(fleet_pb2.Node.State.Name(detail["state"])))
     return " ".join(parts)
+
+
+def _wait_details(name: str, detail: Mapping[str, Any]) -> list[str]:
+    """Describe the cause of a wait or rejection, or the length of a wait."""
+    if name == "Granted" and detail.get("waited_ms"):
+        return [f"after {output.format_duration(detail['waited_ms'])}"]
+    cause = describe_wait_cause(detail.get("blocker", ""))
+    if name == "Queued" and detail.get("reservation_id"):
+        cause = f"reservation {detail['reservation_id']}"
+    elif name == "Queued" and detail.get("again_of") and not cause:
+        cause = f"a restart of preempted allocation {detail['again_of']}"
+    if not cause or name not in ("Queued", "Refused"):
+        return []
+    return [f"waits for {cause}" if name == "Queued" else f"for {cause}"]
 
 
 def _quota_details(name: str, detail: Mapping[str, Any]) -> list[str]:

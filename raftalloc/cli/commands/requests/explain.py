@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 
 RANGE_NOT_READY = "not ready yet; try again shortly"
 RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent work"
+_WAIT_OUTCOMES = {
+    "GRANTED": "was granted",
+    "DEADLINE": "never ran: it timed out",
+    "CANCELLED": "never ran: it was cancelled",
+    "LEASE_EXPIRED": "never ran: its caller stopped renewing it",
+}
 _VERDICTS = {
     allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "the request fits now",
     allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "the request must wait",
@@ -99,6 +105,8 @@ def _parse_event(text: str) -> allocator_pb2.ExplainRequest:
 
 
 def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
+    if response.decision.HasField("wait"):
+        _print_wait(response.decision.wait)
     _print_shortages(response)
     if response.HasField("decision"):
         _print_decision(response)
@@ -140,7 +148,8 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
     if response.changes:
         changes = ", and ".join(change.message for change in response.changes)
         suffix = _alternative_suffix(response.changes[0].alternative)
-        output.print_wrapped(f"smallest change that would let it start{suffix}: {changes}")
+        verb = "would have let" if response.decision.HasField("wait") else "would let"
+        output.print_wrapped(f"smallest change that {verb} it start{suffix}: {changes}")
     if response.HasField("estimate"):
         _print_estimate(response.estimate)
 
@@ -153,7 +162,22 @@ def _print_shares(response: allocator_pb2.ExplainResponse) -> None:
         output.print_wrapped(f"ranked within its priority by share of {subject}: {shares}")
 
 
-def _print_shortages(response: allocator_pb2.ExplainResponse) -> None:
+def _print_wait(wait: allocator_pb2.PastWait) -> None:
+    """Print how a wait ended, its first cause, and the command that shows more."""
+    outcome = _WAIT_OUTCOMES.get(wait.outcome, f"never ran: it was withdrawn ({wait.outcome})")
+    waited = output.format_duration(wait.ended_ms - wait.queued_ms)
+    output.print_wrapped(f"request {wait.request_id} {outcome} after waiting {waited}")
+    if wait.cause:
+        lead_in = "; at that time:" if wait.shortages else ""
+        output.print_wrapped(f"it first waited for {wait.cause}{lead_in}")
+    _print_shortages(wait)
+    if wait.ended_ms > wait.queued_ms:
+        command = f"raftalloc explain {wait.request_id} --time {output.csv_time(wait.queued_ms)}"
+        output.print_line(f"for more, run `{command}`")
+    output.print_line("")
+
+
+def _print_shortages(response: allocator_pb2.ExplainResponse | allocator_pb2.PastWait) -> None:
     """Print each shortage with its holders. A server before 0.8.0 sends none."""
     for shortage in response.shortages:
         output.print_wrapped(shortage.message)

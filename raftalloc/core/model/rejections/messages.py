@@ -12,6 +12,7 @@ from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.quotas.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.rejections.codes import (
     EARLIEST_START,
+    KEPT_FROM,
     NO_CAPACITY,
     QUOTA_EXCEEDED,
     RENEWS_AT,
@@ -154,6 +155,8 @@ def _exceeds_whole_budget(rejection: Rejection) -> bool:
 def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     """Suggest a fix. Set `may_wait` if the rejected call has a `wait` option."""
     _, remedy = _select_wording(rejection)
+    if rejection.code == UNKNOWN_ALLOCATION:
+        return remedy.replace("--name ID", f"--name {rejection.subject}")
     if rejection.subtypes and rejection.code != QUOTA_EXCEEDED:
         return f"request one of those, or {remedy}"
     if _exceeds_whole_limit(rejection):
@@ -269,6 +272,8 @@ def _variant_key(rejection: Rejection) -> str:
 
 
 def _format_number(name: str, kind: str, number: int) -> str:
+    if name == KEPT_FROM:
+        return format_utc(number)
     if not kind:
         return _format_duration(number) if name.endswith("_ms") else str(number)
     if name.endswith("_time"):

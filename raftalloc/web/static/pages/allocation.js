@@ -4,7 +4,7 @@ import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
-import { agentLink, demand, explanationView, job, nodeFilters, workflowLink } from "../widgets/requests.js";
+import { agentLink, demand, explanationView, job, nodeFilters, outcome, workflowLink } from "../widgets/requests.js";
 
 // A wait without a limit is stored as ten years.
 const ENDLESS_WAIT = 9 * 366 * DAY;
@@ -98,10 +98,15 @@ function details(allocation) {
 
 function decisionView(explanation) {
   const { decision } = explanation;
+  const { wait } = decision;
+  const waited_ms = wait ? wait.ended_ms - wait.queued_ms : decision.waited_ms;
   const candidate = (each) => each?.node_id && [nodeLink(each.node_id), muted(` policy cost ${number(each.cost)}`)];
   return facts([
     [decision.event, fullTime(decision.at_ms)],
-    ["Waited", decision.waited_ms ? duration(decision.waited_ms) : "no"],
+    ["Waited", waited_ms ? duration(waited_ms) : "no"],
+    ["Never ran", wait && wait.outcome !== "GRANTED" && outcome(wait.outcome)],
+    ["First waited for", wait?.cause],
+    ["When it was queued", wait?.shortages.length > 0 && wait.shortages.map(({ message }) => h("div", message))],
     ["Policy", words(decision.policy)],
     ["Chosen node", candidate(decision.chosen) || nodeLink(decision.node_id)],
     ["Runner-up", candidate(decision.runner_up)],

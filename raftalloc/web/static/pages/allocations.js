@@ -55,7 +55,7 @@ function ended({ agent_type, ...filters }, last_ms, page_before) {
   const list = ({ rows, next_page_before, from_ms, complete_from_ms }) => [
     rows.length ? endedTable(rows) : empty("No matching allocation ended in this period."),
     pager(next_page_before),
-    complete_from_ms > from_ms && notes([`allocations that ended before ${time(complete_from_ms)} are no longer kept`]),
+    complete_from_ms > from_ms && notes([`allocations that ended before ${time(complete_from_ms)} are no longer kept; if the cluster has an archive, \`raftalloc audit log\` lists their records`]),
   ];
   return panel("", loaded(result, list));
 }

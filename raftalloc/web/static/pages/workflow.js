@@ -5,7 +5,7 @@ import { query, queryIfSupported } from "../store.js";
 import { budgetTable } from "../widgets/budgets.js";
 import { filterChip, rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
-import { agentLink, demand, outcome, pickParams, rowChips, rowFilters } from "../widgets/requests.js";
+import { agentLink, outcome, pickParams, rowChips, rowFilters, sizes } from "../widgets/requests.js";
 import { pagedTable, table } from "../widgets/table.js";
 import { timeline } from "../widgets/timeline.js";
 import { costTile, readCost, tokenTable } from "./tokens.js";
@@ -110,7 +110,7 @@ export function workTable(rows, now, above) {
   const columns = [
     hasJobs(rows) && ["ID", (row) => allocationLink(row.id) || muted("–")],
     [hasJobs(rows) ? "Agent and node" : "Agent", (row) => stacked(agentLink(row.agent_id), nodeLink(row.node_id))],
-    hasJobs(rows) && ["Resources", demand],
+    hasJobs(rows) && ["Resources", sizes],
     ["Submitted", (row) => timestamp(submitted(row))],
     hasJobs(rows) && ["Waited", length(waitMs), "number"],
     hasJobs(rows) && ["Ran", length(runMs), "number"],

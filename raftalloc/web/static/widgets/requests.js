@@ -1,7 +1,7 @@
 // Views of allocations and pending requests that several pages share.
 
 import { h } from "../dom.js";
-import { MINUTE, capitalize, count, duration, number, words } from "../format.js";
+import { MINUTE, capitalize, count, duration, number, time, words } from "../format.js";
 import { now, route } from "../router.js";
 import { allocationAction } from "./actions.js";
 import { filterChip } from "./inputs.js";
@@ -9,6 +9,7 @@ import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink
 import { holderTable, shortageLine } from "./shortages.js";
 import { pagedTable, table } from "./table.js";
 
+const SIZES_SHOWN = 4;
 const UNKNOWN_STARTS = {
   NOTHING_ENDS: "no end in sight",
   WAIT_ENDS_FIRST: "after its deadline",
@@ -64,11 +65,26 @@ export function endedTable(rows) {
     ["Outcome", (row) => outcome(row.end_reason, row.preempted)],
     ["Agent", (row) => stacked(link("allocations", { agent_id: row.agent_id, state: "ended" }, row.agent_id), workflowLink(row.workflow_id))],
     ["Quota and node", (row) => stacked(quotaLink(row.agent_type), nodeLink(row.node_id))],
-    ["Resources", demand],
+    ["Resources", sizes],
     ["Waited", (row) => elapsed(row.waited_ms), "number"],
     ["Ran", (row) => elapsed(row.ended_ms - row.granted_ms), "number"],
     ["Ended", (row) => moment(row.ended_ms), "number"],
   ]);
+}
+
+/** Shows each size that an allocation of the history had, and for how long. */
+export function sizes(row) {
+  const { periods = [] } = row;
+  const isPartial = periods.some((each) => !each.known || each.start_ms !== row.granted_ms || each.end_ms !== row.ended_ms);
+  if (!isPartial) return demand(row);
+  const line = (period) => {
+    const length = period.end_ms ? `for ${duration(period.end_ms - period.start_ms)}` : "now";
+    const note = muted(period.known ? length : "latest size; any resizes are not recorded");
+    return h("div", { title: `From ${time(period.start_ms)}` }, h("span.chips", resources((period.known ? period : row).resources), note));
+  };
+  const earlier = periods.slice(0, -SIZES_SHOWN);
+  const folded = earlier.length > 0 && h("details", h("summary", count(earlier.length, "earlier size")), earlier.map(line));
+  return h("div", folded, periods.slice(-SIZES_SHOWN).map(line));
 }
 
 export function demand(allocation) {

@@ -104,10 +104,12 @@ def test_history_of_all_agents_states_its_period_and_gaps(fake_cluster, raftallo
     assert raftalloc("events", "history", "--since", "1d", "--until", "2d").exit_code == Exit.USAGE
     result = raftalloc("events", "history")
     assert "ended before 1970-01-01 00:00:05.000Z may be missing" in result.stderr
+    assert "`raftalloc audit log --until 1970-01-01T00:00:05.000Z`" in result.stderr
+    assert "cpu=2 ?" in result.stdout
     assert "Complete from 1970-01-01 00:00:05.000Z" in result.stdout
     assert raftalloc("events", "history", "--csv").stdout.splitlines()[1] == (
         "7,'=cmd,,,,cpu=2,0,1970-01-01T00:00:01.000Z,,,3,,"
-        "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z,false"
+        "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z,false,false,,,,,false,"
     )
 
 

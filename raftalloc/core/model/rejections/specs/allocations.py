@@ -36,16 +36,18 @@ SPECS: Final = (
         variants=(
             Variant(
                 COMPACTED,
-                "allocation or request {subject} not found; history before index {lowest_index} has been deleted",
-                "check the ID; to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
+                "allocation or request {subject} not found; history before {kept_from_ms} has been deleted",
+                "if the cluster has an archive, `raftalloc audit log --name ID` lists its records; "
+                "to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
             ),
             Variant(
                 COMPACTED_LIVE,
                 (
                     "allocation {subject} is live, but its grant at index {granted_index} cannot be "
-                    "explained: history before index {lowest_index} has been deleted"
+                    "explained: history before {kept_from_ms} has been deleted"
                 ),
-                "`raftalloc allocation get` and `raftalloc events history` still show it",
+                "`raftalloc allocation get` and `raftalloc events history` still show it, "
+                "and with an archive so does `raftalloc audit log --name ID`",
             ),
         ),
     ),
