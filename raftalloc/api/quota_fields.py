@@ -101,7 +101,7 @@ FIELDS: Final = (
         FieldType.AMOUNTS,
         flag="--agent-limit",
         label="per agent",
-        help="Maximum amount that each agent may hold under this quota.",
+        help="Maximum amount that each agent may hold under this quota. For calls, use `limit set --each-agent`.",
     ),
     QuotaField(
         "allocations_max",
@@ -216,7 +216,7 @@ FIELDS: Final = (
         FieldType.BOOLEAN,
         flag="--refuse-unknown/--accept-unknown",
         label="refuse unknown agent types",
-        help="Reject or accept agent types that have no quota. Only for the quota `default`.",
+        help="Reject or accept allocations and calls of agent types without a quota. Only for the quota `default`.",
     ),
 )
 """In display order."""

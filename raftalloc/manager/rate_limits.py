@@ -91,6 +91,7 @@ class RateLimitMixin(ManagerBase):
         concurrency: int | None = None,
         own_account: bool = False,
         each_agent: bool = False,
+        nested: bool | None = None,
     ) -> RateLimit:
         """Create a rate limit, or replace all of its settings. Replacing does not refill it.
 
@@ -121,6 +122,8 @@ class RateLimitMixin(ManagerBase):
             each_agent: Gives every agent under `quota`, or without one every agent, these rates for itself.
                 A limit for an `agent_id`, or for each agent of a nearer quota, replaces it. The limits
                 on the quota and the provider still cap the total.
+            nested: With `each_agent`, whether the limit applies beside that of a higher quota, instead of
+                replacing it. By default, an existing limit keeps this setting. A scoped caller's is always nested.
 
         Returns:
             The limit, with defaults filled in.
@@ -144,6 +147,7 @@ class RateLimitMixin(ManagerBase):
             concurrency=concurrency,
             own_account=own_account,
             each_agent=each_agent,
+            nested=nested,
         )
         response = await self.client.throttle.set_limit(request)
         self._connect().refresh_limiters(name)

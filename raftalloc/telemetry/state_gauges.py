@@ -26,9 +26,9 @@ from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
 from raftalloc.core.query.shortages import Waiters
 from raftalloc.core.query.table_sizes import table_sizes
-from raftalloc.core.query.throttle import most_used
 from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
 from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.throttle.copies import most_used
 from raftalloc.telemetry.gauge_tables import GaugeTable
 
 if TYPE_CHECKING:
@@ -185,14 +185,9 @@ def _provider_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _rate_limit_rows(scrape: Scrape) -> Iterator[Row]:
     for name, provider in scrape.state.throttle.providers.items():
-        copies = provider.copies()
-        for scope, limit in work.counted(provider.limits.items(), 1):
-            if not limit.is_configured:
-                continue
-            work.spend()
-            scopes = scope, *copies.get(scope, ())
-            current = most_used(scrape.state, provider, scopes, scrape.now_ms)
-            for rate, bucket in zip(limit.spec.rates, current.buckets, strict=True):
+        for scope in work.counted(provider.configured):
+            current = most_used(scrape.state, provider, scope, scrape.now_ms)
+            for rate, bucket in zip(current.spec.rates, current.buckets, strict=True):
                 period = "" if rate.dimension == SLOTS else format_period(ROLLING, rate.period_ms)
                 available = max(bucket.tokens - current.held_in(bucket), 0) / max(bucket.burst, 1)
                 labels = (name, scope or "provider", rate.dimension, period)

@@ -32,7 +32,7 @@ from tools.bench.core import (
     wire,
 )
 from tools.bench.figures import Figures
-from tools.bench.observability import analytics, audit, telemetry, ui
+from tools.bench.observability import analytics, audit, history, telemetry, ui
 from tools.bench.peers.peer import PeerFailed
 from tools.bench.profiling import machine
 from tools.bench.registry import Bench, Context
@@ -56,7 +56,7 @@ from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, quality
 from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
-from tools.bench.throttling import proxy, throttle, waiters
+from tools.bench.throttling import each_agent, proxy, throttle, waiters
 from tools.support.reporting import say, write
 
 if TYPE_CHECKING:
@@ -101,9 +101,11 @@ BENCHES: Final[dict[str, Bench]] = {
         preemption,
         quota,
         audit,
+        history,
         reservations,
         throttle,
         waiters,
+        each_agent,
         proxy,
         security,
         ui,

@@ -187,6 +187,7 @@ class RateLimit(_message.Message):
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     OWN_ACCOUNT_FIELD_NUMBER: _builtins.int
     EACH_AGENT_FIELD_NUMBER: _builtins.int
+    NESTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Required. The provider, such as `openai`."""
     quota: _builtins.str
@@ -212,9 +213,14 @@ class RateLimit(_message.Message):
     """
     each_agent: _builtins.bool
     """If set, every agent in the subtree of `quota`, which defaults to `root`, has buckets of its own
-    with these settings. Only the nearest such limit above an agent applies, but one that a scoped
-    caller has set applies beside the next. A limit with the agent's `agent_id` replaces them all.
+    with these settings. Only the nearest such limit above an agent applies, unless it is
+    `nested`. A limit with the agent's `agent_id` replaces them all.
     The limits without this field still cap the total. Needs rules version 9.
+    """
+    nested: _builtins.bool
+    """With `each_agent`, whether this limit applies beside the next one above it, instead of replacing
+    it. If unset, an existing limit keeps its setting. A limit that a scoped caller sets is always
+    nested. Responses set this field only if it is true.
     """
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___BucketRate]:
@@ -244,12 +250,15 @@ class RateLimit(_message.Message):
         concurrency: _builtins.int = ...,
         own_account: _builtins.bool = ...,
         each_agent: _builtins.bool = ...,
+        nested: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive", b"adaptive", "breaker", b"breaker"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_nested", b"_nested", "adaptive", b"adaptive", "breaker", b"breaker", "nested", b"nested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "each_agent", b"each_agent", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "name", b"name", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_nested", b"_nested", "adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "each_agent", b"each_agent", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "name", b"name", "nested", b"nested", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__nested: _TypeAlias = _typing.Literal["nested"]  # noqa: Y015
+    _WhichOneofArgType__nested: _TypeAlias = _typing.Literal["_nested", b"_nested"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__nested) -> _WhichOneofReturnType__nested | None: ...
 
 Global___RateLimit: _TypeAlias = RateLimit  # noqa: Y015
 

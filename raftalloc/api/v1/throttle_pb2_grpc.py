@@ -147,7 +147,7 @@ class ThrottleServicer(object):
     def Acquire(self, request, context):
         """Admits one call, optionally waiting. Being throttled is a normal response, not an error.
 
-        Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
+        Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_QUOTA, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
         (COST_EXCEEDS_BURST, NO_RATE_GRANTED), PERMISSION_DENIED (WRONG_OWNER), RESOURCE_EXHAUSTED
         (THROTTLE_FULL), KEY_REUSED, and the errors of Allocator.Renew if the allocation has ended.
         """

@@ -65,7 +65,7 @@ class ThrottleStub:
     Acquire: _grpc.UnaryUnaryMultiCallable[_throttle_pb2.AcquireRequest, _throttle_pb2.AcquireResponse]
     """Admits one call, optionally waiting. Being throttled is a normal response, not an error.
 
-    Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
+    Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_QUOTA, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
     (COST_EXCEEDS_BURST, NO_RATE_GRANTED), PERMISSION_DENIED (WRONG_OWNER), RESOURCE_EXHAUSTED
     (THROTTLE_FULL), KEY_REUSED, and the errors of Allocator.Renew if the allocation has ended.
     """
@@ -130,7 +130,7 @@ class ThrottleAsyncStub(ThrottleStub):
     Acquire: _aio.UnaryUnaryMultiCallable[_throttle_pb2.AcquireRequest, _throttle_pb2.AcquireResponse]  # type: ignore[assignment]
     """Admits one call, optionally waiting. Being throttled is a normal response, not an error.
 
-    Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
+    Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_QUOTA, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
     (COST_EXCEEDS_BURST, NO_RATE_GRANTED), PERMISSION_DENIED (WRONG_OWNER), RESOURCE_EXHAUSTED
     (THROTTLE_FULL), KEY_REUSED, and the errors of Allocator.Renew if the allocation has ended.
     """
@@ -228,7 +228,7 @@ class ThrottleServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_throttle_pb2.AcquireResponse, _abc.Awaitable[_throttle_pb2.AcquireResponse]]:
         """Admits one call, optionally waiting. Being throttled is a normal response, not an error.
 
-        Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
+        Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT, UNKNOWN_QUOTA, UNKNOWN_ALLOCATION), FAILED_PRECONDITION
         (COST_EXCEEDS_BURST, NO_RATE_GRANTED), PERMISSION_DENIED (WRONG_OWNER), RESOURCE_EXHAUSTED
         (THROTTLE_FULL), KEY_REUSED, and the errors of Allocator.Renew if the allocation has ended.
         """

@@ -128,6 +128,7 @@ class RateLimit:
         stopped: The first 100 stops of single quotas, agents and models, including lowered rates.
         stopped_count: The number of such stops.
         each_agent: Whether every agent under `quota` has these rates for itself.
+        nested: Whether such a limit applies beside that of a higher quota, instead of replacing it.
     """
 
     name: str
@@ -149,6 +150,7 @@ class RateLimit:
     stopped: tuple[StoppedCalls, ...] = ()
     stopped_count: int = 0
     each_agent: bool = False
+    nested: bool = False
 
     @classmethod
     def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
@@ -175,6 +177,7 @@ class RateLimit:
             stopped=tuple(map(StoppedCalls.of, message.stopped)),
             stopped_count=message.stopped_count,
             each_agent=limit.each_agent,
+            nested=limit.nested,
         )
 
 
@@ -210,6 +213,7 @@ def build_set_rate_limit_request(
     concurrency: int | None = None,
     own_account: bool = False,
     each_agent: bool = False,
+    nested: bool | None = None,
 ) -> throttle_pb2.SetLimitRequest:
     """Convert the arguments of `ResourceManager.set_rate_limit`, or raise `InvalidRequest`."""
     given = zip(DIMENSIONS, (requests, tokens, input_tokens, output_tokens), strict=True)
@@ -218,6 +222,8 @@ def build_set_rate_limit_request(
         raise InvalidRequest("requests", "no rate is given", 'pass one, e.g. requests="600/min"')
     if not isinstance(own_account, bool):
         raise InvalidRequest("own_account", "is not a boolean", "use true or false")
+    if not isinstance(nested, bool | None):
+        raise InvalidRequest("nested", "is not a boolean", "use true or false")
     if burst is not None:
         _check_keys(burst, rates, "burst")
         for dimension, amount in burst.items():
@@ -233,6 +239,7 @@ def build_set_rate_limit_request(
         fallback_clients=check_count(fallback_clients, "fallback_clients", 0),
         concurrency=0 if concurrency is None else check_count(concurrency, "concurrency", 1),
         own_account=own_account,
+        nested=nested,
     )
     return throttle_pb2.SetLimitRequest(limit=limit)
 

@@ -119,10 +119,19 @@ class RateLimit(Table):
     fallback_clients: Count = 0
 
 
+class EachAgentRateLimit(RateLimit):
+    """The rate limit that each agent has for itself."""
+
+    nested: bool = Field(
+        default=False,
+        description="Apply beside a higher quota's limit for each agent. If omitted, a limit keeps its setting.",
+    )
+
+
 class SharedRateLimit(RateLimit):
     """The rate limit on a group's total, and the one that each of its agents has for itself."""
 
-    each_agent: RateLimit = Field(default_factory=RateLimit)
+    each_agent: EachAgentRateLimit = Field(default_factory=EachAgentRateLimit)
 
 
 class ProviderRateLimit(SharedRateLimit):

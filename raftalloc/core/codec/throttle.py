@@ -26,6 +26,7 @@ from raftalloc.core.state.throttle.limits import (
     Witness,
 )
 from raftalloc.core.state.throttle.teams import SavedTeam, SavedTree, restore_trees, save_trees
+from raftalloc.core.throttle.copies import capture_limits
 
 _HOLDERS: Final = Layout(RateDrawn)
 _HOLDERS_PER_STEP: Final = 256
@@ -37,7 +38,8 @@ def encode_throttle(throttle: Throttle, strings: StringTableBuilder) -> Iterator
     captured = [
         (
             (name, each.clock, _trim(each.health)),
-            list(each.limits.values()),
+            len(each.limits),
+            capture_limits(each),
             list(each.holders.values()),
             _capture_tables(each),
         )
@@ -47,8 +49,8 @@ def encode_throttle(throttle: Throttle, strings: StringTableBuilder) -> Iterator
     def pieces() -> Iterator[bytes]:
         array = msgpack.Packer().pack_array_header
         yield array(len(captured))
-        for header, limits, holders, tables in captured:
-            yield array(3 + len(tables)) + pack(header) + array(len(limits))
+        for header, limit_count, limits, holders, tables in captured:
+            yield array(3 + len(tables)) + pack(header) + array(limit_count)
             yield from map(_pack_limit, limits)
             starts = range(0, len(holders), _HOLDERS_PER_STEP)
             yield array(len(starts))
@@ -74,8 +76,8 @@ def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
             witnesses = tuple(Witness(Circuit(*part), *times) for part, *times in seen)
             provider.tallies[Circuit(*key)] = Tally(CallCounts(*counts), witnesses, healthy_ms)
         for limit in map(_unpack_limit, limits):
-            provider.limits[limit.scope] = limit
-            provider.index_account(limit)
+            provider.put_limit(limit)
+            provider.index_spec(limit)
             throttle.limit_count += limit.is_configured
         for count, *columns in groups:
             for record in _HOLDERS.unpack(columns, strings, count):

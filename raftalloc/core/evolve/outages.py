@@ -33,6 +33,7 @@ from raftalloc.core.state.deadlines import RateTimerType, TimerType
 from raftalloc.core.state.quotas.accounts import Waiver
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Health, Tally, join_subject
+from raftalloc.core.throttle.buckets import stored_limit
 
 LONG_OUTAGE_MS: Final = 60_000
 """A shorter outage, such as a failover, leaves the announced ends of grace periods as they are."""
@@ -156,12 +157,14 @@ def _shift_throttle(state: State, step_ms: int) -> None:
             provider.tallies[circuit] = _shift_tally(tally, step_ms)
         for circuit, seconds in work.counted(list(provider.traffic.items()), 10):
             provider.traffic[circuit] = tuple((at_ms + step_ms, calls) for at_ms, calls in seconds)
-        for scope, limit in work.counted(provider.limits.items(), 5):
-            provider.limits[scope] = limit._replace(
+        for scope in work.counted(provider.limits, 10):
+            limit = stored_limit(provider, scope)
+            shifted = limit._replace(
                 updated_ms=min(limit.updated_ms + step_ms, state.now_ms),
                 leases=tuple((lessee, until_ms + step_ms) for lessee, until_ms in limit.leases),
                 **_later(limit, step_ms, "sweep_ms"),
             )
+            provider.put_limit(shifted)
         for holder in work.counted(provider.holders.values(), 15):
             times = _later(holder, step_ms, "expires_ms", "claim_until_ms", "fallback_until_ms")
             times |= _later(holder, step_ms, "asleep_since_ms", "deadline_ms")

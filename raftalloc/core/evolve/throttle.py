@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftalloc.core import work
 from raftalloc.core.evolve import circuits
 from raftalloc.core.evolve.team_shares import update_teams
 from raftalloc.core.model.throttling import throttle_events as events
 from raftalloc.core.model.throttling.throttle import (
-    AGENT_PREFIX,
-    EACH_AGENT_PREFIX,
     HOLD_MS,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
@@ -23,6 +20,7 @@ from raftalloc.core.model.throttling.throttle import (
 )
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle.copies import Change
 from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
 from raftalloc.core.throttle import fallback, pace, tallies
 from raftalloc.core.throttle.buckets import (
@@ -71,7 +69,7 @@ def _load(state: State, provider: Provider, scope: str) -> Limit:
 
 
 def _store(state: State, provider: Provider, limit: Limit) -> None:
-    provider.limits[limit.scope] = limit
+    provider.put_limit(limit)
     if not limit.is_configured and not limit.sweep_ms:
         _schedule_sweep(state, provider, limit.scope, state.now_ms + SWEEP_MS)
 
@@ -85,7 +83,7 @@ def _apply_swept(state: State, provider: Provider, event: events.RateLimitSwept)
     if event.next_ms:
         _schedule_sweep(state, provider, event.scope, event.next_ms)
     else:
-        del provider.limits[event.scope]
+        provider.remove_limit(event.scope)
     if is_caller_scope(event.scope):
         # Only later calls would remove the other records of the agents that have gone.
         tallies.drop_stale(provider, state.now_ms)
@@ -98,11 +96,10 @@ def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) ->
     limit = _load(state, provider, scope)
     state.throttle.limit_count += bool(spec.rates) - bool(limit.spec.rates)
     _store(state, provider, reconfigure(provider, limit, spec)._replace(sweep_ms=0))
-    provider.index_account(provider.limits[scope])
-    is_copied = scope.startswith((AGENT_PREFIX, EACH_AGENT_PREFIX))
-    copies = provider.copies().get(scope, []) if is_copied else []
-    for each in work.counted(copies, 20):
-        _store(state, provider, reconfigure(provider, _load(state, provider, each), spec))
+    provider.index_spec(provider.limits[scope])
+    if scope in provider.copies:
+        provider.copies[scope].add_change(Change(state.now_ms, spec))
+        state.throttle.changed_limits[provider.name, scope] = None
 
 
 def _apply_holder_record(state: State, provider: Provider, event: events.RateDrawn) -> None:

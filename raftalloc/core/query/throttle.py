@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +26,7 @@ from raftalloc.core.throttle.billing import FundedCalls
 from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.callers import check_cost, find_route, provider_name
 from raftalloc.core.throttle.circuits import Membership, quota_chain
+from raftalloc.core.throttle.copies import most_used
 from raftalloc.core.throttle.fair_queue import FairQueue
 from raftalloc.core.throttle.grants import reserved_rate
 from raftalloc.core.throttle.tallies import is_succeeding
@@ -124,7 +125,8 @@ def limit_statuses(
     waiters: dict[str, int] = {}
     for record in work.counted(provider.waiters(now_ms), 1):
         for scope in record.scopes:
-            waiters[scope] = waiters.get(scope, 0) + 1
+            listed = throttle.configured_scope(scope) if with_copies else scope
+            waiters[listed] = waiters.get(listed, 0) + 1
     stopped: dict[str, list[tuple[Circuit, Health]]] = {}
     for circuit, found in work.counted(provider.circuits.items(), 5):
         is_restricted = found.is_stopped(now_ms) or found.percent < 100
@@ -137,36 +139,22 @@ def limit_statuses(
                 *(throttle.EACH_AGENT_PREFIX + each for each in quotas),
             ):
                 stopped.setdefault(scope, []).append((circuit, found))
-    copies = provider.copies() if with_copies else {}
+    read_limit = most_used if with_copies else current_limit
 
     def status(scope: str) -> LimitStatus:
         configured = throttle.configured_scope(scope)
-        included = (scope, *copies.get(scope, ()))
         return LimitStatus(
             name,
-            most_used(state, provider, included, now_ms)._replace(scope=configured),
+            read_limit(state, provider, scope, now_ms)._replace(scope=configured),
             _health_under(provider, configured, stopped.get(configured, []), now_ms),
             reserved_rate(state, name) if scope == throttle.PROVIDER_SCOPE else 0,
-            sum(waiters.get(each, 0) for each in included),
+            waiters.get(scope, 0),
             stopped.get(configured, []),
         )
 
     if scopes is None:
-        scopes = tuple(sorted(key for key, each in provider.limits.items() if each.is_configured))
+        scopes = tuple(sorted(provider.configured))
     return [status(scope) for scope in scopes if provider.spec(scope).rates]
-
-
-def most_used(state: State, provider: Provider, scopes: Iterable[str], now_ms: int) -> Limit:
-    """Return the limit that has the smallest share of a bucket left."""
-
-    def share_left(limit: Limit) -> int:
-        return min(
-            (each.tokens - limit.held_in(each)) * throttle.COST_MAX // max(each.burst, 1)
-            for each in limit.buckets
-        )
-
-    limits = (current_limit(state, provider, each, now_ms) for each in work.counted(scopes, 10))
-    return min(limits, key=share_left)
 
 
 def _health_under(

@@ -43,10 +43,8 @@ class Fallback(Queued):
 
 def check_agent_type(state: State, agent_type: str) -> Rejection | None:
     """Reject an unconfigured agent type if those are disallowed or the quota tree is full."""
-    if state.quotas.specs and state.quotas.rejects_unknown():
-        row = state.quotas.row(agent_type)
-        if row < 0 or state.quotas.implicit[row]:
-            return Rejection(rejections.UNKNOWN_QUOTA, "agent_type.unknown", agent_type)
+    if state.quotas.rejects_type(agent_type):
+        return Rejection(rejections.UNKNOWN_QUOTA, "agent_type.unknown", agent_type)
     if state.quotas.row(agent_type) >= 0 or state.quotas.count() < QUOTAS_MAX:
         return None
     return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))

@@ -3,8 +3,8 @@
 Such a limit is configured once, and no call is charged to it. Each agent gets a copy on first use, which
 `timers` removes once it is full and idle. A copy returns with full buckets, so that adds no tokens.
 
-The limit on the nearest quota applies, so that a child quota can have a higher rate. One that a scoped
-caller has set is `nested`: it applies beside the next one up, which a tenant therefore cannot lift.
+The limit on the nearest quota applies, so that a child quota can have a higher rate. A `nested` one applies
+beside the next one up. A scoped caller can set only nested limits, so a tenant cannot lift its own cap.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from raftalloc.core.model.throttling.throttle import (
     AGENT_BUCKETS_MAX,
     EACH_AGENT_PREFIX,
     caller_scope,
+    configured_scope,
     is_caller_scope,
     tenant_scope,
 )
@@ -54,14 +55,36 @@ def find_scopes(
     return scopes
 
 
-def check_room(provider: Provider, scopes: Sequence[str]) -> Rejection | None:
+def count_agents(provider: Provider) -> dict[str, int]:
+    """Return the number of copies of every configured limit for each agent that has any."""
+    return {
+        scope: len(copies)
+        for scope, copies in provider.copies.items()
+        if scope.startswith(EACH_AGENT_PREFIX) and scope in provider.configured
+    }
+
+
+def check_room(state: State, provider: Provider, scopes: Sequence[str]) -> Rejection | None:
     """Reject a caller that needs a new copy while the provider has too many."""
     if len(provider.limits) < AGENT_BUCKETS_MAX:
         return None
-    if not any(is_caller_scope(scope) and scope not in provider.limits for scope in scopes):
+    new = [scope for scope in scopes if is_caller_scope(scope) and scope not in provider.limits]
+    if state.rules.fair_bucket_table:
+        new = [scope for scope in new if not _has_room(provider, configured_scope(scope))]
+    if not new:
         return None
     numbers = (("limit", AGENT_BUCKETS_MAX),)
     return Rejection(rejections.THROTTLE_FULL, rejections.CALLER_AGENT, provider.name, numbers)
+
+
+def _has_room(provider: Provider, scope: str) -> bool:
+    """Return whether the table has room, or a limit has less than an equal share of it.
+
+    Removing another limit's copy would add tokens, so a limit below its share exceeds the table's size instead.
+    """
+    agents = {scope: 0} | count_agents(provider)
+    rows = {each: count + 1 for each, count in agents.items()}  # A limit has a row of its own.
+    return sum(rows.values()) < AGENT_BUCKETS_MAX or rows[scope] < AGENT_BUCKETS_MAX // len(rows)
 
 
 def idle_ms(provider: Provider) -> int:

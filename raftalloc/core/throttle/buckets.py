@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftalloc.core import work
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttling.throttle import (
     ALLOCATION_PREFIX,
@@ -45,6 +46,7 @@ from raftalloc.core.model.throttling.throttle import (
 )
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle.copies import Change
 from raftalloc.core.state.throttle.limits import MILLI, Bucket, Limit, Provider
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
@@ -58,17 +60,49 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
     limit = provider.limits.get(scope)
     if limit is None:  # A derived limit or a copy is stored only once it is used.
         limit = reconfigure(provider, Limit(scope, updated_ms=now_ms), provider.spec(scope))
+    elif provider.copies and scope not in provider.configured:
+        limit = stored_limit(provider, scope)
+    if limit.spec.rates:
+        return _refill_configured(provider, limit, now_ms)
+    if scope == UNRESERVED_SCOPE:
+        buckets = _unreserved_buckets(state, provider, limit, now_ms)
+        return limit._replace(updated_ms=now_ms, buckets=buckets)
+    if scope.startswith(ALLOCATION_PREFIX):
+        allocation_id = int(scope.removeprefix(ALLOCATION_PREFIX))
+        return _refill(limit, _allocation_buckets(state, provider, allocation_id), now_ms)
+    if scope.startswith(SLOWED_PREFIXES):
+        return _refill(limit, _slowed_buckets(provider, Circuit.from_label(scope)), now_ms)
+    return _refill_configured(provider, limit, now_ms)  # It was deleted.
+
+
+def stored_limit(provider: Provider, scope: str) -> Limit:
+    """Return a stored limit as of its last use or change."""
+    limit = provider.limits[scope]
+    if scope in provider.configured:
+        return limit
+    return apply_changes(provider, limit, provider.missed_changes(scope))
+
+
+def apply_changes(provider: Provider, copy: Limit, changes: Iterable[Change]) -> Limit:
+    """Return a copy as if it had been reconfigured at the time of each change."""
+    for at_ms, spec in changes:
+        work.spend(20)
+        copy = reconfigure(provider, _refill_configured(provider, copy, at_ms), spec)
+    return copy
+
+
+def _refill_configured(provider: Provider, limit: Limit, now_ms: int) -> Limit:
     if _is_as_configured(provider, limit):
         buckets = [_carry_over(bucket, limit, now_ms) for bucket in limit.buckets]
         # Every token request gets here, and the constructor is faster than `_replace`.
         fields_after_buckets = limit[4:]
-        return Limit(scope, limit.spec, now_ms, tuple(buckets), *fields_after_buckets)
+        return Limit(limit.scope, limit.spec, now_ms, tuple(buckets), *fields_after_buckets)
     if limit.leased_spec.rates and limit.leased_spec != limit.spec:
         # Leases from an earlier configuration may still reduce the rate. Refill up to the end of the
         # last one first, which drops them, so that only the time after it gets the restored rate.
         end_ms = max((until_ms for _, until_ms in limit.leases), default=limit.updated_ms)
-        limit = _refill(state, provider, limit, min(end_ms, now_ms))
-    return _refill(state, provider, limit, now_ms)
+        limit = _refill(limit, _configured_buckets(provider, limit), min(end_ms, now_ms))
+    return _refill(limit, _configured_buckets(provider, limit), now_ms)
 
 
 def _is_as_configured(provider: Provider, limit: Limit) -> bool:
@@ -90,19 +124,9 @@ def _is_as_configured(provider: Provider, limit: Limit) -> bool:
     return True
 
 
-def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limit:
-    """Rebuild a limit's buckets as of `now_ms`, and drop its full retired buckets and ended leases."""
-    scope = limit.scope
+def _refill(limit: Limit, rebuilt: list[Bucket], now_ms: int) -> Limit:
+    """Give a limit its rebuilt buckets as of `now_ms`, and drop its full retired buckets and ended leases."""
     elapsed_ms = now_ms - limit.updated_ms
-    if scope == UNRESERVED_SCOPE:
-        buckets = _unreserved_buckets(state, provider, limit, now_ms)
-        return limit._replace(updated_ms=now_ms, buckets=buckets)
-    if scope.startswith(ALLOCATION_PREFIX):
-        rebuilt = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
-    elif scope.startswith(SLOWED_PREFIXES):
-        rebuilt = _slowed_buckets(provider, Circuit.from_label(scope))
-    else:
-        rebuilt = _configured_buckets(provider, limit)
     buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in rebuilt)
     retired = [
         bucket.with_level(bucket.level + bucket.rate * elapsed_ms) for bucket in limit.retired

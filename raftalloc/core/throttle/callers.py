@@ -95,9 +95,12 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     provider = state.throttle.provider(name)
     if caller.allocation_id:
         return _allocation_route(state, provider, caller, principal)
+    if state.rules.unknown_callers_refused and state.quotas.rejects_type(caller.agent_type):
+        field = "agent_type.unknown" if caller.agent_type else "agent_type.missing"
+        return Rejection(rejections.UNKNOWN_QUOTA, field, caller.agent_type)
     agent = agent_buckets.CallingAgent(principal, caller.agent_id, caller.agent_type)
     scopes = _configured_scopes(state, provider, agent, caller.agent_type)
-    if rejection := agent_buckets.check_room(provider, scopes):
+    if rejection := agent_buckets.check_room(state, provider, scopes):
         return rejection
     if not scopes and _has_only_budget(state, provider, caller, principal):
         scopes = [throttle.PROVIDER_SCOPE]  # It has no buckets.
@@ -121,7 +124,7 @@ def _has_only_budget(state: State, provider: Provider, caller: Caller, principal
     """Return whether a budget covers the caller. A provider with limits for others stays closed to it."""
     if not (state.rules.budget_only_calls and state.budgets.by_row and provider.name):
         return False
-    if any(limit.is_configured for limit in provider.limits.values()):
+    if provider.configured:
         return False
     payer = (provider.name, principal, caller.model, caller.agent_type, caller.workflow_id, False)
     return bool(find_tariffs(state, payer))
@@ -186,7 +189,7 @@ def _allocation_route(
     agent_type = state.strings.text(table.get(row, "agent_type"))
     agent = agent_buckets.CallingAgent(principal, agent_id, agent_type)
     scopes = _configured_scopes(state, provider, agent, quota)
-    if rejection := agent_buckets.check_room(provider, scopes):
+    if rejection := agent_buckets.check_room(state, provider, scopes):
         return rejection
     own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id

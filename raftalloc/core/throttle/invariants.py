@@ -8,12 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttling.throttle import HALF_OPEN, OPEN, add_costs, configured_scope
+from raftalloc.core.model.throttling.throttle import (
+    COPY_PREFIXES,
+    HALF_OPEN,
+    OPEN,
+    add_costs,
+    configured_scope,
+)
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import restore_trees, save_trees
-from raftalloc.core.throttle.buckets import occupied
+from raftalloc.core.throttle.buckets import occupied, stored_limit
 
 
 def check_throttle(throttle: Throttle) -> Iterator[str]:
@@ -78,7 +84,13 @@ def _check_teams(provider: Provider) -> Iterator[str]:
 
 
 def _check_limits(provider: Provider) -> Iterator[str]:
-    for scope, limit in provider.limits.items():
+    indexed = sorted(scope for copies in provider.copies.values() for scope in copies)
+    if indexed != sorted(scope for scope in provider.limits if scope.startswith(COPY_PREFIXES)):
+        yield "the index of copies is out of date"
+    for scope in provider.limits:
+        limit = stored_limit(provider, scope)
+        if (scope in provider.configured) != limit.is_configured:
+            yield f"the index of configured limits is wrong for scope {scope!r}"
         if any(bucket.tokens > bucket.burst for bucket in limit.buckets):
             yield f"scope {scope!r} is above its burst"
         # `leased_spec` is the configuration under which the leases were issued.

@@ -27,7 +27,7 @@ from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider, parse_circuit, split_subject
 from raftalloc.core.throttle import agent_buckets, health
-from raftalloc.core.throttle.buckets import current_limit
+from raftalloc.core.throttle.buckets import current_limit, stored_limit
 from raftalloc.core.throttle.grants import reserved_rate
 
 SWEEP_MS: Final = 60_000
@@ -87,7 +87,7 @@ def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     if wait_ms or limit.held or limit.prepaid or limit.leases or in_use:
         return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS))
     if is_caller_scope(scope):
-        idle_at_ms = provider.limits[scope].updated_ms + agent_buckets.idle_ms(provider)
+        idle_at_ms = stored_limit(provider, scope).updated_ms + agent_buckets.idle_ms(provider)
         if idle_at_ms > state.now_ms:
             # Round up to a second, so that many agents share the log entry that removes them.
             return RateLimitSwept(provider.name, scope, idle_at_ms + -idle_at_ms % 1_000)

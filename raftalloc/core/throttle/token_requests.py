@@ -88,7 +88,10 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
     if name in state.throttle.providers:  # Otherwise `provider` is a blank that is not stored.
         yield from reports.report_token_request(state, provider, route, command, principal)
     renewed = _renew(state, provider, command, principal, now_ms)
-    yield from billing.read_meter(state, route, command, renewed)
+    payer = route
+    if previous and isinstance(route, Rejection) and route.code == rejections.UNKNOWN_QUOTA:
+        payer = recorded_route(provider, previous)  # The calls that were admitted are still billed.
+    yield from billing.read_meter(state, payer, command, renewed)
     if isinstance(route, Rejection):
         yield renewed
         return route

@@ -42,11 +42,22 @@ def confine_change(state: State, authority: Authority, command: QuotaCommand) ->
     return confined if state.rules.strict_delegation else command
 
 
-def confine_rate_limit(authority: Authority, command: SetRateLimit) -> SetRateLimit:
-    """Keep a scoped caller's limit for each agent from replacing that of a higher quota."""
-    if authority.scope.is_cluster_wide or not command.scope.startswith(EACH_AGENT_PREFIX):
+def confine_rate_limit(
+    state: State, authority: Authority, command: SetRateLimit, *, names_nested: bool
+) -> SetRateLimit:
+    """Decide whether a limit for each agent is nested. Only an unscoped caller's explicit choice lifts that."""
+    if command.spec.nested or not command.scope.startswith(EACH_AGENT_PREFIX):
         return command
-    return replace(command, spec=replace(command.spec, nested=True))
+    is_scoped = not authority.scope.is_cluster_wide
+    if names_nested and is_scoped:
+        raise Forbidden(
+            "a scoped caller's limit for each agent cannot replace that of a higher quota; "
+            "omit `nested`, or ask an administrator of the whole cluster"
+        )
+    if names_nested:
+        return command
+    stored = state.throttle.provider(command.name).spec(command.scope)
+    return replace(command, spec=replace(command.spec, nested=is_scoped or stored.nested))
 
 
 def check_delegation(state: State, authority: Authority, command: DelegateBudget) -> None:

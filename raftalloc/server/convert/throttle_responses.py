@@ -11,7 +11,7 @@ from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.throttle import describe, limit_statuses
 from raftalloc.core.state.throttle.limits import MILLI
 from raftalloc.core.throttle import fallback
-from raftalloc.core.throttle.buckets import max_cost, refill_ms
+from raftalloc.core.throttle.buckets import max_cost, refill_ms, stored_limit
 from raftalloc.core.throttle.grants import MINUTE_MS
 from raftalloc.server.convert.bills import grant_to_proto
 from raftalloc.server.convert.throttle_requests import parse_key
@@ -41,8 +41,8 @@ def set_limit_response(
 
 def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawResponse:
     """Describe a token request: the tokens granted, or why none were, and the holder's timing rules."""
-    limits_by_scope = state.throttle.provider(record.name).limits
-    limits = [limits_by_scope[scope] for scope in record.scopes if scope in limits_by_scope]
+    provider = state.throttle.provider(record.name)
+    limits = [stored_limit(provider, scope) for scope in record.scopes if scope in provider.limits]
     throttled = throttle.Throttled(
         record.reason,
         record.retry_after_ms,
@@ -162,6 +162,7 @@ def _limit_to_proto(name: str, scope: str, spec: throttle.LimitSpec) -> pb.RateL
         rates=[_rate_to_proto(rate) for rate in spec.rates if rate.dimension != throttle.SLOTS],
         concurrency=spec.concurrency,
         own_account=spec.own_account,
+        nested=spec.nested or None,
         fallback_percent=spec.fallback_percent,
         fallback_clients=spec.fallback_clients,
     )

@@ -20,16 +20,18 @@ from raftalloc.core.model.throttling.throttle import (
     Circuit,
     DrawRate,
     Throttled,
+    describe_limit,
 )
 from raftalloc.core.query.budget_renewal import with_renewal
 from raftalloc.core.query.throttle import explain, limit_statuses
 from raftalloc.core.quota.agent_types import match_agent_type
-from raftalloc.core.throttle import retries
+from raftalloc.core.state.quotas.tree import DEFAULT
+from raftalloc.core.throttle import agent_buckets, retries
 from raftalloc.core.throttle.callers import Route, find_route, provider_name
 from raftalloc.core.throttle.circuits import circuits_within
 from raftalloc.core.throttle.limits import unknown_limit
 from raftalloc.core.throttle.token_requests import throttled_by
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
 from raftalloc.server.auth.authorizer import invalid_token
 from raftalloc.server.auth.simulation import check_simulated
@@ -101,11 +103,12 @@ class ThrottleReads:
         caller = requests.parse_caller(request.caller)
         cost = requests.parse_call_cost(request.cost)
         state = self._engine.state
-        caller = self._match(caller, request.caller, call)
+        caller = self._match_payer(caller, request.caller, call)
         check_simulated(call, state, AcquirePermit(caller, "", cost))
         found = explain(state, caller, cost, call.principal, self._now_ms(), self._visibility(call))
         if isinstance(found, Rejection):
-            raise rejection_to_error(with_renewal(state, caller, call.principal, found))
+            error = rejection_to_error(with_renewal(state, caller, call.principal, found))
+            raise self._name_largest_limit(error, caller, call)
         return pb.ExplainThrottleResponse(
             throttled=responses.throttled_to_proto(state, found.name, found.throttled),
             limits=map(responses.status_to_proto, found.limits),
@@ -115,6 +118,34 @@ class ThrottleReads:
     def _match(self, caller: Caller, message: pb.ThrottleCaller, call: Call) -> Caller:
         return match_agent_type(
             self._engine.state, caller, message.agent_type, call.scope.confined_to
+        )
+
+    def _match_payer(self, caller: Caller, message: pb.ThrottleCaller, call: Call) -> Caller:
+        """Like `_match`, but keep an anonymous caller out of `default` if unknown types are rejected."""
+        caller = self._match(caller, message, call)
+        if caller.agent_type != DEFAULT or message.agent_type or caller.agent_id:
+            return caller
+        state = self._engine.state
+        needs_quota = state.rules.unknown_callers_refused and state.quotas.rejects_unknown()
+        has_quota = caller.allocation_id or call.scope.confined_to
+        return replace(caller, agent_type="") if needs_quota and not has_quota else caller
+
+    def _name_largest_limit(self, error: Rejected, caller: Caller, call: Call) -> Rejected:
+        """If a provider has too many agents, say which limit has the most, to a caller who may see it."""
+        if (error.code, error.field) != (rejections.THROTTLE_FULL, rejections.CALLER_AGENT):
+            return error
+        state = self._engine.state
+        name = provider_name(state, caller)
+        agents = agent_buckets.count_agents(state.throttle.provider(name))
+        largest = max(agents, key=agents.__getitem__, default="")
+        view = call.view(state)
+        if not largest or (view and not view.sees_limit(largest)):
+            return error
+        message = (
+            f"{error.message}; {describe_limit(name, largest)} has the most, {agents[largest]}"
+        )
+        return Rejected(
+            error.code, message, field=error.field, remedy=error.remedy, numbers=error.numbers
         )
 
     def _visibility(self, call: Call) -> Callable[[Circuit], bool] | None:
@@ -160,7 +191,7 @@ class ThrottleServicer(ThrottleReads):
 
     def Draw(self, request: pb.DrawRequest, call: Call) -> Steps[pb.DrawResponse]:
         command = self._fit_rules(requests.parse_draw(request))
-        command = replace(command, caller=self._match(command.caller, request.caller, call))
+        command = replace(command, caller=self._match_payer(command.caller, request.caller, call))
         state = self._engine.state
         if call.is_token_expired:
             command = self._last_report(command, call)
@@ -179,6 +210,8 @@ class ThrottleServicer(ThrottleReads):
             if not (is_background or self._token_requests.enter(call.waker)):
                 yield None
             outcome = yield from self._writer.commit_or_raise(envelope, call)
+        except Rejected as error:
+            raise self._name_largest_limit(error, command.caller, call) from None
         finally:
             self._token_requests.leave(call.waker)
         state = self._engine.state
@@ -213,7 +246,7 @@ class ThrottleServicer(ThrottleReads):
         If the caller disconnects, its place in the queue lapses.
         """
         command = self._fit_rules(requests.parse_acquire(request, self._rng.token(12).hex()))
-        command = replace(command, caller=self._match(command.caller, request.caller, call))
+        command = replace(command, caller=self._match_payer(command.caller, request.caller, call))
         throttled, index = await self._attempt_until_done(command, request.wait_ms / 1000, call)
         state = self._engine.state
         name = provider_name(state, command.caller, command.permit_id)
@@ -272,7 +305,10 @@ class ThrottleServicer(ThrottleReads):
             call.authority.check(state, command)
             return throttled, self._engine.index
         async with self._acquires[command.caller.priority]:
-            outcome = await self._writer.execute(command, _NO_KEY, call)
+            try:
+                outcome = await self._writer.execute(command, _NO_KEY, call)
+            except Rejected as error:
+                raise self._name_largest_limit(error, command.caller, call) from None
         return throttled_by(outcome), outcome.index
 
     async def _pause(

@@ -104,7 +104,11 @@ class Writer:
         elif isinstance(command, QuotaCommand):
             command = confine_change(self._engine.state, call.authority, command)
         elif isinstance(command, SetRateLimit):
-            command = confine_rate_limit(call.authority, command)
+            await self.catch_up()  # An omitted setting is read from the state.
+            names_nested = request.limit.HasField("nested")
+            command = confine_rate_limit(
+                self._engine.state, call.authority, command, names_nested=names_nested
+            )
         elif isinstance(command, DelegateBudget):
             check_delegation(self._engine.state, call.authority, command)
         if isinstance(command, SetPrices) and not await self.has_rules(RULES_6):

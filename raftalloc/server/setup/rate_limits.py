@@ -78,6 +78,10 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
             if entry.request.quota not in known and name not in current:
                 raise entry.error("", "quota not found", "define it under `limits`")
             context.notes += pattern_warnings(entry.request)
+            is_nested = name in current and current[name].request.nested
+            if is_nested and not entry.request.HasField("nested"):
+                entry.request.nested = True
+                wanted[name] = _entry(entry.request, entry.source)
         result = super().resolve(wanted, context)
         for provider in context.result["providers"].values() if config.api_rate_limit else ():
             for name in (each for each in api_limit_names(provider.request) if each not in wanted):
@@ -215,6 +219,7 @@ def _entry(limit: RateLimit, source: Section | None = None) -> Entry[RateLimit]:
         burst=without_empty(**bursts),
         concurrency=limit.concurrency,
         own_account=limit.own_account,
+        nested=limit.nested,
         fallback_percent=spec.fallback_percent,
         fallback_clients=spec.fallback_clients,
     )

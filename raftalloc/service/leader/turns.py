@@ -144,7 +144,8 @@ class Turns:
                 listening = self._listening(name, in_turn(state, provider, group, now_ms))
                 first = next(listening, None)
                 held = awaited_holds(state, provider.holders[first]) if first else 0
-                inputs = first, places[0], provider.limits.get(group[0]), provider.health, held
+                limit = provider.limits.get(group[0]), provider.spec(group[0])
+                inputs = first, places[0], limit, provider.health, held
                 forecast = earlier.get((name, group))
                 if forecast is None or forecast.at_ms <= now_ms or forecast.inputs != inputs:
                     front = chain([first], listening) if first else ()

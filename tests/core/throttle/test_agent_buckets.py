@@ -10,9 +10,10 @@ import pytest
 
 from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.model import rejections
-from raftalloc.core.model.accounting.billing import MeterReading
+from raftalloc.core.model.accounting.billing import CallsBilled, MeterReading
 from raftalloc.core.model.cluster.access import Bind
-from raftalloc.core.model.commands import HIGH, Origin
+from raftalloc.core.model.commands import HIGH, ApplyQuotas, Origin
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.throttling import throttle
@@ -174,6 +175,27 @@ def test_full_table_refuses_only_new_agents(harness, monkeypatch):
     assert harness.admits(who=ACME)
 
 
+def admit_agents(harness, team):
+    """Return how many of 20 new agents are admitted."""
+    callers = [caller(f"agent{next(harness.ids)}", team) for _ in range(20)]
+    return sum(harness.acquire(who=who).status == DONE for who in callers)
+
+
+@pytest.mark.parametrize(("rules", "admitted"), [(9, [9, 0, 0, 0]), (10, [9, 4, 0, 5])])
+def test_limit_has_a_share_of_a_full_table_and_a_deleted_one_has_none(monkeypatch, rules, admitted):
+    monkeypatch.setattr(agent_buckets, "AGENT_BUCKETS_MAX", 10)
+    harness = ThrottleHarness(rules=rules)
+    harness.submit(quota("crawl"), quota("shop"))
+    harness.set(rate(3, HOUR), scope="each_agent:crawl")
+    counts = [admit_agents(harness, "crawl")]
+    harness.set(rate(3), scope="each_agent:shop")
+    counts += [admit_agents(harness, team) for team in ("shop", "crawl")]
+    harness.delete("each_agent:crawl")
+    harness.restart()
+    assert [*counts, admit_agents(harness, "shop")] == admitted
+    harness.assert_replays()
+
+
 def test_unknown_quota_is_rejected(harness):
     assert code_of(harness.set(rate(1), scope="each_agent:typo")) == rejections.UNKNOWN_QUOTA
 
@@ -211,6 +233,16 @@ def test_meter_outlives_the_bucket_only_if_it_is_unconfirmed(harness, is_confirm
     assert scopes(harness) == [EACH]
     assert bool(harness.state.meters.retired) != is_confirmed
     harness.assert_replays()
+
+
+def test_call_is_billed_although_its_type_is_rejected_before_the_report(harness):
+    take, report, _ = one_call("acme")
+    unknown = caller("acme", "nobody")
+    harness.set(rate(3))
+    harness.submit(replace(take, caller=unknown))
+    harness.submit(ApplyQuotas((QuotaNode("default", "", (), 0, QuotaSpec(refuse_unknown=True)),)))
+    assert code_of(harness.submit(replace(report, caller=unknown))) == rejections.UNKNOWN_QUOTA
+    assert harness.events(CallsBilled)[-1].reported_total == cost(1)
 
 
 def come_and_go(harness, numbers):

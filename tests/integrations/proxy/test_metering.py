@@ -247,3 +247,17 @@ def test_another_api_is_priced_by_requests_alone(team, manager):
     manager.update_prices(token_rates={team.name: {"requests": 5000, "input_tokens": 5000}})
     assert team.call().status == 200
     team.expect_cost(0.005)
+
+
+def test_call_without_a_quota_is_rejected_if_the_cluster_requires_one(team, manager, provider):
+    manager.bind_role("unscoped", "agent")
+    token = manager.issue_token("unscoped").secret
+    manager.set_quota("default", {}, refuse_unknown=True)
+    try:
+        response = team.call(authorization=f"Bearer {token}")
+        assert team.call().status == 200
+    finally:
+        manager.set_quota("default", {}, refuse_unknown=False)
+    assert "UNKNOWN_QUOTA" in response.text
+    assert response.status == 400
+    assert provider.statuses == {200: 1}

@@ -91,3 +91,26 @@ def test_cluster_on_rules_8_refuses_it_with_the_remedy(tmp_path, monkeypatch):
         pytest.raises(Rejected, match="raise-rules 9"),
     ):
         manager.set_rate_limit("crm", requests="1/s", each_agent=True)
+
+
+def test_nested_limit_stays_nested_until_that_is_changed_explicitly(manager, tmp_path):
+    def apply(settings):
+        path = tmp_path / "setup.yaml"
+        path.write_text(f"rate_limits:\n crm:\n  quotas:\n   customer:\n    each_agent: {settings}")
+        return manager.apply_config(path)
+
+    manager.set_rate_limit("crm", requests="2/day", each_agent=True)
+    manager.set_rate_limit("crm", requests="8/day", nested=True, **EACH)
+    assert manager.set_rate_limit("crm", requests="7/day", **EACH).nested
+    assert not apply("{requests: 7/day}")
+    apply("{requests: 6/day}")
+    assert admitted(manager, "crm", "acme") == 2
+    assert "nested: true" in manager.export_config()
+    apply("{requests: 6/day, nested: false}")
+    assert admitted(manager, "crm", "bolt") == 6
+
+
+@pytest.mark.parametrize("options", [{"nested": True}, {"nested": "yes", "each_agent": True}])
+def test_bad_nested_option_is_named(manager, options):
+    with pytest.raises(InvalidRequest, match="nested"):
+        manager.set_rate_limit("crm", requests="1/s", **options)

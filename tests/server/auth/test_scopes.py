@@ -16,6 +16,7 @@ from raftalloc.api.v1 import (
     types_pb2,
 )
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.core.throttle import agent_buckets
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from tests.server.auth.support import HOUR_MS, request, run, two_tenants
 from tests.server.support.calls import call_rpc
@@ -367,19 +368,43 @@ def test_bad_input_names_its_field():
     run(scenario)
 
 
+def test_full_bucket_table_names_its_largest_limit_only_to_those_who_see_it(monkeypatch):
+    monkeypatch.setattr(agent_buckets, "AGENT_BUCKETS_MAX", 6)
+
+    async def fill(harness, client, quota):
+        limit = build_set_rate_limit_request("crm", requests="1/day", quota=quota, each_agent=True)
+        await harness.admin.throttle.set_limit(limit)
+        for agent_id in "abcdef":
+            caller = {"name": "crm", "agent_id": agent_id, "agent_type": quota}
+            await client.throttle.acquire(throttle_pb2.AcquireRequest(caller=caller))
+
+    async def scenario(harness):
+        risk, trading = await two_tenants(harness)
+        with pytest.raises(Rejected, match=r"quota risk\) has the most, 5"):
+            await fill(harness, risk, "risk")
+        with pytest.raises(Rejected, match="has buckets for") as raised:
+            await fill(harness, trading, "trading")
+        assert "risk" not in str(raised.value)
+
+    run(scenario)
+
+
 def test_tenant_limits_each_agent_below_its_quota_but_cannot_lift_a_higher_limit():
     async def scenario(harness):
         risk, trading = await two_tenants(harness)
         await harness.add_quota("desk", "risk")
 
-        def set_limit(client, quota, rate):
+        def set_limit(client, quota, rate, nested=None):
             request = build_set_rate_limit_request(
-                "crm", requests=rate, quota=quota, each_agent=True
+                "crm", requests=rate, quota=quota, each_agent=True, nested=nested
             )
             return client.throttle.set_limit(request)
 
         await set_limit(harness.admin, "risk", "1/day")
         await set_limit(risk, "desk", "9/day")
+        with pytest.raises(Forbidden, match="nested"):
+            await set_limit(risk, "desk", "9/day", nested=False)
+        assert (await set_limit(harness.admin, "desk", "8/day")).status.limit.nested
         for client, quota in ((risk, "risk"), (risk, "root"), (trading, "desk")):
             with pytest.raises(Forbidden):
                 await set_limit(client, quota, "9/day")

@@ -67,6 +67,14 @@ def set_limit(
     quota: Quota = "",
     agent: Agent = "",
     each_agent: EachAgent = False,
+    nested: Annotated[
+        bool | None,
+        typer.Option(
+            "--nested/--no-nested",
+            help="With --each-agent, keep a higher quota's limit for each agent in force, instead of replacing it.",
+            show_default=False,
+        ),
+    ] = None,
     breaker: Annotated[
         list[str] | None,
         typer.Option(
@@ -102,8 +110,8 @@ def set_limit(
 ) -> None:
     """Create or replace a rate limit.
 
-    Settings that you omit return to their defaults. Replacing a limit does not
-    refill it.
+    Settings that you omit return to their defaults, except for --nested.
+    Replacing a limit does not refill it.
     """
     reject_resource_limits(name, rates, "rates")
     by_dimension: dict[str, Any] = {}
@@ -129,6 +137,7 @@ def set_limit(
         concurrency=None if concurrency is None else check_count(concurrency, "concurrency", 1),
         own_account=own_account,
         each_agent=each_agent,
+        nested=nested,
     )
     replaced = connection.call(lambda client: read_replaced(client, request.limit))
     response = connection.call(lambda client: client.throttle.set_limit(request))

@@ -33,7 +33,7 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
     rows = (
         (
             status.limit.name,
-            format_scope(status.limit),
+            format_scope(status.limit) + (" (nested)" if status.limit.nested else ""),
             setting,
             f"{available}/{size}",
             str(held),
@@ -74,6 +74,8 @@ def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
         output.print_line(f"concurrency: {status.in_flight} of {limit.concurrency} calls in flight")
     if limit.each_agent:
         output.print_line("levels: those of the agent that has the least left")
+    if limit.nested:
+        output.print_line("nested", note="a higher quota's limit for each agent applies too")
     if limit.own_account:
         owner = "an agent" if limit.each_agent or limit.agent_id else "this quota"
         output.print_line("own account", note=f"errors of other callers do not stop {owner}")

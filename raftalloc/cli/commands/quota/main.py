@@ -119,6 +119,10 @@ def set_quota(
     Each setting you pass is replaced in full; the others are unchanged. A name
     alone creates a quota group with no limits. To change one limit and keep
     the rest, use `quota update`.
+
+    Budgets and their enforcement, the weight, --refuse-unknown and a limit of 0
+    also apply to LLM calls and rate limiters. The other settings apply only to
+    allocations; limit calls with `limit set --quota`.
     """
     settings = options.collect_settings(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")

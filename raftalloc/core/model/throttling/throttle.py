@@ -57,7 +57,7 @@ LIMITS_MAX: Final = 2_048
 HOLDERS_MAX: Final = 32_768
 """Per provider, counting limiters and permits."""
 AGENT_BUCKETS_MAX: Final = 131_072
-"""The limits of one provider at which no further agent gets a copy of a limit for each agent."""
+"""The size of a provider's table of buckets; see `core.throttle.agent_buckets.check_room`."""
 
 # Reasons for granting nothing.
 RATE: Final = "RATE"

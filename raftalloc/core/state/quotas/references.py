@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.throttling.throttle import NO_LIMIT_SPEC, quota_of
+from raftalloc.core.model.throttling.throttle import quota_of
 from raftalloc.core.state.root import State
 
 
@@ -47,8 +47,8 @@ def find_references(state: State) -> dict[str, str]:
     for template in work.counted(state.templates.by_id.values(), 2):
         references |= dict.fromkeys(template.event.shared_with, "a shared reservation")
     for provider in work.counted(state.throttle.providers.values(), 1):
-        for scope in work.counted(provider.limits, 1):
-            if quota_of(scope) and provider.spec(scope) != NO_LIMIT_SPEC:
+        for scope in work.counted(provider.configured, 1):
+            if quota_of(scope):
                 references[quota_of(scope)] = "a rate limit"
     references |= dict.fromkeys(state.pools.by_tenant, "a dedicated pool")
     return references | find_bindings(state)
@@ -69,8 +69,8 @@ def named_types(state: State) -> dict[str, None]:
         names += (
             quota_of(scope)
             for provider in state.throttle.providers.values()
-            for scope in provider.limits
-            if quota_of(scope) and provider.spec(scope).rates
+            for scope in provider.configured
+            if quota_of(scope)
         )
         state.caches.named_types = dict.fromkeys(names)
     return state.caches.named_types

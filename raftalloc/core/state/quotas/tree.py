@@ -174,6 +174,13 @@ class Quotas:
         """Return whether agent types without a configured quota are rejected."""
         return self.specs.get(self._rows[DEFAULT], NO_QUOTA_SPEC).refuse_unknown
 
+    def rejects_type(self, agent_type: str) -> bool:
+        """Return whether an agent type is rejected because it has no configured quota."""
+        if not (self.specs and self.rejects_unknown()):
+            return False
+        row = self.row(agent_type)
+        return row < 0 or bool(self.implicit[row])
+
     def free(self, row: int, kind: int) -> int:
         """Return limit - used - held, which is very large if there is no limit."""
         return self.limit.item(row, kind) - self.charged(row, kind)

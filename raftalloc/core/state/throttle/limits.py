@@ -37,10 +37,12 @@ from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.compaction import compacted
+from raftalloc.core.state.throttle.copies import Change, Copies, Measure
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import Trees
 
 MILLI: Final = 1_000
+_MEASURE_MAX: Final = 2**63 - 1
 STALE_TIMERS_MIN: Final = 4_096
 """The fewest timers that are pushed between two rebuilds of the heap."""
 
@@ -138,6 +140,21 @@ class Limit(NamedTuple):
         # A concurrency bucket also counts granted requests, which may be running already.
         granted = held.get(REQUESTS, 0) if bucket.dimension == SLOTS else 0
         return held.get(bucket.dimension, 0) + granted
+
+    def measure_use(self) -> dict[Measure, int]:
+        """Return numbers that rank the copies of a limit by use, and that do not change as they refill.
+
+        A bucket has its level less its holds left, and the level stops at the burst. So the copy with the least
+        left either is the last to refill what it has spent and holds, or holds the most.
+        """
+        use = {}
+        for bucket in (*self.buckets, *self.retired):
+            held = self.held_in(bucket)
+            missing = (bucket.burst + held) * bucket.scale - bucket.level
+            refilled_us = self.updated_ms * MILLI + missing * MILLI // bucket.rate
+            use[bucket.dimension, bucket.period_ms, "refilled"] = min(refilled_us, _MEASURE_MAX)
+            use[bucket.dimension, bucket.period_ms, "held"] = min(held, _MEASURE_MAX)
+        return use
 
 
 class CallCounts(NamedTuple):
@@ -274,7 +291,9 @@ class Provider:
     Attributes:
         clock: The latest virtual time of the holders of any team.
         health: The health of the whole provider.
-        limits: By scope.
+        limits: By scope. A copy may have missed changes, so read it with `buckets.stored_limit`.
+        configured: Derived: the scopes of the limits that operators have set. No decision depends on their order.
+        copies: Derived: the stored copies, by the scope that they copy.
         holders: The latest record of each, by holder ID.
         pollers: Derived: the polling holders that have an earmark. No decision depends on their order.
         circuits: The health of quotas, agents and models that have had errors.
@@ -296,6 +315,8 @@ class Provider:
     traffic: OrderedDict[Circuit, Traffic] = field(default_factory=OrderedDict)
     trees: Trees = field(default_factory=dict)
     separate_accounts: dict[str, None] = field(default_factory=dict)
+    configured: dict[str, None] = field(default_factory=dict)
+    copies: dict[str, Copies] = field(default_factory=dict, compare=False)
 
     def is_healthy(self, now_ms: int) -> bool:
         """Return True if no call is stopped. False may only mean that some circuit was stopped lately."""
@@ -315,20 +336,41 @@ class Provider:
         return any(self.spec(scope).concurrency for scope in scopes)
 
     def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
-        """Return a scope's configuration. A copy that is not stored has the original's."""
-        limit = self.limits.get(scope) or self.limits.get(configured_scope(scope))
+        """Return a scope's configuration. A copy has the original's."""
+        limit = self.limits.get(scope if scope in self.configured else configured_scope(scope))
         return limit.spec if limit else NO_LIMIT_SPEC
 
-    def copies(self) -> dict[str, list[str]]:
-        """Return the scopes of the copies, by the scope that they copy."""
-        copies: dict[str, list[str]] = {}
-        for scope in work.counted(self.limits, 1):
-            if scope.startswith(COPY_PREFIXES):
-                copies.setdefault(configured_scope(scope), []).append(scope)
-        return copies
+    def put_limit(self, limit: Limit) -> None:
+        """Store a limit that has its current configuration."""
+        scope = limit.scope
+        self.limits[scope] = limit
+        if scope.startswith(COPY_PREFIXES):
+            original = configured_scope(scope)
+            if original not in self.copies:
+                self.copies[original] = Copies()
+            self.copies[original].put(scope, limit.measure_use())
 
-    def index_account(self, limit: Limit) -> None:
-        """Update `separate_accounts` for a limit that was configured, deleted or loaded."""
+    def remove_limit(self, scope: str) -> None:
+        del self.limits[scope]
+        if scope.startswith(COPY_PREFIXES):
+            original = configured_scope(scope)
+            copies = self.copies[original]
+            copies.discard(scope)
+            copies.generations[-1].release_memory()
+            if not copies:
+                del self.copies[original]
+
+    def missed_changes(self, scope: str) -> list[Change]:
+        """Return the changes that the stored record of a copy does not reflect yet."""
+        copies = self.copies.get(configured_scope(scope))
+        return [] if copies is None else copies.missed_changes(scope)
+
+    def index_spec(self, limit: Limit) -> None:
+        """Update `configured` and `separate_accounts` for a limit that was configured, deleted or loaded."""
+        if limit.is_configured:
+            self.configured[limit.scope] = None
+        else:
+            self.configured.pop(limit.scope, None)
         if limit.is_configured and limit.spec.own_account:
             self.separate_accounts[limit.scope] = None
         else:
@@ -373,6 +415,8 @@ class Throttle:
         self.providers: dict[str, Provider] = {}
         # Derived: the number of configured limits.
         self.limit_count = 0
+        # Derived: the provider and scope of each limit whose copies may have missed a change.
+        self.changed_limits: dict[tuple[str, str], None] = {}
         self.budget_queues = BudgetQueues()
         # A separate heap, so that a backlog of holds never delays an allocation's timers.
         self.deadlines = deadlines.Deadlines(self._deadline_ms)

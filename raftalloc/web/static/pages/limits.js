@@ -97,7 +97,7 @@ function bucketTable(limits) {
   const slots = ({ limit: { concurrency }, in_flight }) =>
     concurrency ? [{ rate: { dimension: "concurrency", burst: concurrency }, available: concurrency - in_flight }] : [];
   const rows = limits.flatMap((status) => [...status.buckets, ...slots(status)].map((bucket) => ({ ...status, ...bucket })));
-  const scope = ({ limit }) => (limit.quota ? [limit.each_agent ? "each agent of " : "quota ", quotaLink(limit.quota), limit.own_account && muted(" (own account)")] : limit.agent_id ? ["agent ", agentLink(limit.agent_id), limit.own_account && muted(" (own account)")] : "all callers");
+  const scope = ({ limit }) => (limit.quota ? [limit.each_agent ? "each agent of " : "quota ", quotaLink(limit.quota), limit.nested && muted(" (nested)"), limit.own_account && muted(" (own account)")] : limit.agent_id ? ["agent ", agentLink(limit.agent_id), limit.own_account && muted(" (own account)")] : "all callers");
   const refill = ({ rate, effective_amount }) => [
     rate.period_ms ? `${number(rate.amount)} per ${PERIODS[rate.period_ms] ?? duration(rate.period_ms)}` : `${number(rate.burst)} at once`,
     effective_amount !== rate.amount && muted(` (now ${number(effective_amount)})`),

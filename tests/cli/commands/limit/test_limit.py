@@ -167,6 +167,14 @@ def test_set_sends_concurrency_and_shows_slots_and_stopped_callers(fake_cluster,
         assert part in text
 
 
+def test_nested_limit_is_marked_until_the_setting_is_removed(cli):
+    cli("limit set crm requests=1/day --each-agent --nested")
+    assert "nested" in cli("limit set crm requests=2/day --each-agent").stdout
+    assert "(nested)" in cli("limit list").stdout
+    assert "nested" not in cli("limit set crm requests=2/day --each-agent --no-nested").stdout
+    cli("limit delete crm --each-agent")
+
+
 def test_limit_for_each_agent_is_set_listed_explained_and_deleted(cli, replica):
     cli("quota set customer")
     key = "--quota customer --each-agent"

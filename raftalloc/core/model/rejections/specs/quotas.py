@@ -108,6 +108,11 @@ SPECS: Final = (
                 "agent_type.unknown",
                 "agent type {subject} has no quota, and this cluster requires one",
             ),
+            Variant(
+                "agent_type.missing",
+                "the caller names no agent or agent type, and this cluster requires a quota",
+                "set agent_type to the quota that pays for the call",
+            ),
         ),
     ),
     RejectionSpec(

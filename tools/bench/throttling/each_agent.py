@@ -1,0 +1,96 @@
+"""How much reading or changing a limit with 131,000 agents delays an unrelated grant, on one replica."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import urllib.request
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import fleet_pb2, throttle_pb2
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.core.model.throttling.throttle import HOLD_MS
+from tools.bench.registry import Bench, Context
+from tools.bench.support.harness import release, request
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from raftalloc.client.client import Client
+
+NAME: Final = "each_agent"
+AGENTS: Final = 131_000
+_CALLERS: Final = 48
+_PROVIDER: Final = "crm"
+_WINDOW_S: Final = 0.25
+"""Grants are timed for at least this long, to include any work that an operation leaves for later."""
+
+
+async def measure(context: Context) -> None:
+    directory = context.directory / NAME
+    async with LocalCluster.create(directory, replicas=1, any_ports=True) as cluster:
+        cluster.start()
+        await cluster.wait_leader()
+        async with cluster.client() as client:
+            capacity = {"cpu": 1_000, "memory": 1_000}
+            node = fleet_pb2.RegisterNodeRequest(node_id="node", capacity=capacity, static=True)
+            await client.fleet.register_node(node)
+            await _set_limit(client, "10/day")
+            agents = iter(range(100 if context.quick else AGENTS))
+            await asyncio.gather(*(_call_once_each(client, agents) for _ in range(_CALLERS)))
+            await asyncio.sleep(0 if context.quick else HOLD_MS / 1000)  # The permits expire.
+            for _ in range(context.runs):
+                await _compare(context, client, cluster.config.replicas[0].http)
+
+
+async def _compare(context: Context, client: Client, http_address: str) -> None:
+    deletion = throttle_pb2.DeleteLimitRequest(name=_PROVIDER, each_agent=True)
+    operations: dict[str, Callable[[], Awaitable[object]]] = {
+        "scrape": partial(asyncio.to_thread, _scrape, http_address),
+        "list": client.throttle.list_limits,
+        "set": partial(_set_limit, client, "20/day"),
+        "delete": partial(client.throttle.delete_limit, deletion),
+        "recreate": partial(_set_limit, client, "10/day"),
+    }
+    alone_ms = await _slowest_grant_ms(client, asyncio.sleep(0))
+    context.figures.add(NAME, "alone_slowest_grant", alone_ms, "ms")
+    for name, operation in operations.items():
+        slowest_ms = await _slowest_grant_ms(client, operation())
+        context.figures.add(NAME, f"{name}_slowest_grant", slowest_ms, "ms (target: alone + 50)")
+        context.figures.add(NAME, f"{name}_over_alone", slowest_ms / alone_ms, "x")
+
+
+async def _slowest_grant_ms(client: Client, operation: Awaitable[object]) -> float:
+    """Return the longest time that a grant and its release take while an operation runs."""
+    running = asyncio.gather(operation, asyncio.sleep(_WINDOW_S))
+    slowest_s = 0.0
+    while not running.done():
+        started = time.perf_counter()
+        response = await client.allocator.allocate(request(0, 1, 1))
+        await client.allocator.release(release(response.granted.allocations[0]))
+        slowest_s = max(slowest_s, time.perf_counter() - started)
+    await running
+    return slowest_s * 1000
+
+
+async def _call_once_each(client: Client, agents: Iterator[int]) -> None:
+    for number in agents:
+        caller = throttle_pb2.ThrottleCaller(name=_PROVIDER, agent_id=f"crawl_{number}")
+        response = await client.throttle.acquire(throttle_pb2.AcquireRequest(caller=caller))
+        assert response.granted, response
+
+
+async def _set_limit(client: Client, rate: str) -> None:
+    limit = build_set_rate_limit_request(_PROVIDER, requests=rate, each_agent=True)
+    await client.throttle.set_limit(limit)
+
+
+def _scrape(address: str) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{address}/metrics") as response:
+        assert b"each_agent:root" in response.read()
+
+
+BENCH: Final = Bench(NAME, "grants beside a limit with 131,000 agents", measure, lambda _: None)
