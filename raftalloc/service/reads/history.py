@@ -172,6 +172,7 @@ class HistoryQueries:
         renewed: Renewed | None = None
         terminated: Terminated | None = None
         priority = 0
+        has_run = False  # If so, the events of its request describe only the other members.
         while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
@@ -181,6 +182,9 @@ class HistoryQueries:
                         case Ended(allocation_id=found) if found == subject_id:
                             reason = item.event.reason
                             ended_ms = block.at_ms
+                            has_run = True
+                        case Withdrawn() | Queued() if has_run:
+                            continue
                         case Withdrawn(request_id=found) if found == subject_id:
                             reason = item.event.reason
                             ended_ms = block.at_ms
