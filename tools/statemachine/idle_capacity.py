@@ -14,6 +14,7 @@ from raftalloc.core.scheduler.reservations.draws.fleet_parts import (
     choices_within_quota,
     start_choices,
 )
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 
@@ -21,18 +22,26 @@ def check_idle_capacity(state: State, applied: Sequence[Event]) -> None:
     """Raise AssertionError for such a plan, unless an imminent end may free its quota."""
     if all(isinstance(event, ROUTINE_EVENTS) for event in applied):
         return  # A budget may have run low since the last review.
-    soon_ms = state.now_ms + short_run_ms(state)
-    windows = state.reservations.by_id.values()
-    has_imminent_end = len(allocations_released_by(state, soon_ms)) or any(
-        each.until_ms <= soon_ms for each in windows
-    )
+    has_imminent_end = _has_end_by(state, state.now_ms + short_run_ms(state))
     # A burst can end after the plans were last checked.
     if has_imminent_end or state.quotas.burstable or state.recovery.paused_index:
         return
     for request_id, plan in state.planned_starts.by_id.items():
         queued = state.queue.requests[request_id].queued
-        if plan.keeps_capacity and not plan.kind.is_claim:
+        if plan.keeps_capacity and not (plan.kind.is_claim or _follows_known_end(state, plan)):
             assert not _lacks_only_quota(state, queued), f"idle capacity is kept: {plan.event}"
+
+
+def _follows_known_end(state: State, plan: PlannedStart) -> bool:
+    """Return whether a certain start comes after an end that may free its quota."""
+    if plan.kind.expires or not state.rules.certain_starts_keep_capacity:
+        return False
+    return _has_end_by(state, plan.event.start_ms)
+
+
+def _has_end_by(state: State, at_ms: int) -> bool:
+    has_closed_window = any(each.until_ms <= at_ms for each in state.reservations.by_id.values())
+    return has_closed_window or len(allocations_released_by(state, at_ms)) > 0
 
 
 def _lacks_only_quota(state: State, queued: Queued) -> bool:

@@ -66,14 +66,15 @@ def check_dropped(world: World, plan: Promised) -> None:
 
 
 def check_no_idle_capacity(world: World) -> None:
-    """No plan keeps capacity for a request that only a quota stops, unless an end is imminent."""
+    """No plan keeps capacity for a request that only a quota stops, unless it can count on an end."""
     ends = [live.ends_ms for live in world.live.values() if live.ends_ms]
     ends += [each.made.end_ms for each in world.reservations.values()]
     if min(ends, default=inf) <= world.now_ms + admission.SHORT_RUN_MS_MAX:
         return
     for plan in world.plans.values():
         queued = world.waiting[plan.request_id].queued
-        if plan.nodes and not (plan.held or queued.reservation_id):
+        follows_known_end = not plan.expires_ms and min(ends, default=inf) <= plan.start_ms
+        if plan.nodes and not (plan.held or queued.reservation_id or follows_known_end):
             run = Request.of(queued), admission.members_of(queued), admission.end_of(world, queued)
             assert not (world.over_quota(*run) and world.fits(*run)), (
                 f"idle capacity is kept: {plan}"
