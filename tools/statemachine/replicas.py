@@ -28,6 +28,7 @@ from tools.statemachine.dormant_searches import check_dormant_searches
 from tools.statemachine.idle_capacity import check_idle_capacity
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.model_limits import check_model_limits
+from tools.statemachine.round_trip import check_round_trip
 from tools.statemachine.sum_limits import check_sum_limits, measure_sums
 from tools.statemachine.workload import Workload
 
@@ -177,4 +178,6 @@ def run_seed(seed: int, trace: list[object] | None = None) -> int:
             count += len(entry.envelopes)
         if count >= COMMANDS_PER_SEED or rng.random() < 0.2:
             replicas.check_states()
+    if replicas.live.rules_version == RULES_VERSION:
+        check_round_trip(replicas.live)
     return count

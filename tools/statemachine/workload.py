@@ -639,6 +639,10 @@ class Workload:
         )
 
     def apply_quotas(self, name: str = "") -> c.ApplyQuotas:
+        may_refuse = not name and self.state.rules.unknown_callers_refused
+        if may_refuse and self.uses("unknown types refused", 0.1):
+            refusing = QuotaSpec(refuse_unknown=self.pick(True, False))
+            return c.ApplyQuotas((QuotaNode("default", "", (), 1_000, refusing),))
         name = name or self.pick(*QUOTAS)
         parent = "" if name == "team" else self.pick("", "team")
         limits = self.cores(3, 4, 8, 12) * self.uses("limits", 0.3)

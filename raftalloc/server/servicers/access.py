@@ -49,6 +49,9 @@ class AccessServicer:
                 )
                 for name in (*access.BUILT_IN_ROLES, *sorted(tables.roles))
             ],
+            former_principals=sorted(
+                name for name, held in tables.bindings.items() if not held and only in ("", name)
+            ),
             default_role=self._policy.default_role(tables),
             tokens=[
                 convert.token_to_proto(each)

@@ -15,6 +15,7 @@ from raftalloc.config import Config
 from raftalloc.config.options import Queue
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
+from raftalloc.core.state.queue.pending import FAIR_TREE_ORDERS
 from raftalloc.server.convert.requests import parse_set_queue
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
 
@@ -60,6 +61,10 @@ class QueueHandler(Handler[SetQueueRequest]):
         context.notes += queue_warnings(context.config)
         # An older cluster rejects even the default of an option that it does not have.
         differing = {key: value for key, value in new.items() if value != old[key]}
+        # Fair Tree would otherwise get its default half-life, although the file turns that off.
+        is_fair_tree = parse_set_queue(wanted[""].request).order in FAIR_TREE_ORDERS
+        if is_fair_tree and "half_life_ms" in new:
+            differing["half_life_ms"] = new["half_life_ms"]
         return {"": Entry(old | new, _build_request(differing))}
 
     def export(self, entries: Entries[SetQueueRequest]) -> dict[str, Any]:

@@ -63,6 +63,9 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
         document |= handler.export(
             {name: entries[name] for name in sorted(entries) if entries[name].is_declared}
         )
+    if access.BindingHandler.section in document:
+        for warning in access.describe_lost_denials(await client.access.list_access()):
+            warn(warning)
     if failures:
         cause = next(iter(failures.values()))
         if not document:

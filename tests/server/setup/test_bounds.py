@@ -145,7 +145,7 @@ EXAMPLES = {
     ),
     "disabled policies": rate_limit(concurrency=1, breaker={"disabled": True}, adaptive={"disabled": True}),
     "quota rate limit": rate_limit(quota="default", own_account=True, concurrency=1),
-    "rate limit for each agent": rate_limit(quota="default", each_agent=True, concurrency=1),
+    "rate limit for each agent": rate_limit(quota="default", each_agent=True, nested=True, concurrency=1),
     "agent rate limit": rate_limit(agent_id="a", rates=[RATE], fallback_percent=50, fallback_clients=1),
     "prices": Example(
         analytics_pb2.SetPricesRequest(

@@ -8,9 +8,10 @@ import urllib.request
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import fleet_pb2, throttle_pb2
+from raftalloc.api.v1 import fleet_pb2, throttle_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.throttling.throttle import HOLD_MS
 from tools.bench.registry import Bench, Context
 from tools.bench.support.harness import release, request
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 NAME: Final = "each_agent"
 AGENTS: Final = 131_000
-_CALLERS: Final = 48
+_CALLERS: Final = 192
 _PROVIDER: Final = "crm"
 _WINDOW_S: Final = 0.25
 """Grants are timed for at least this long, to include any work that an operation leaves for later."""
@@ -39,7 +40,9 @@ async def measure(context: Context) -> None:
             await client.fleet.register_node(node)
             await _set_limit(client, "10/day")
             agents = iter(range(100 if context.quick else AGENTS))
-            await asyncio.gather(*(_call_once_each(client, agents) for _ in range(_CALLERS)))
+            await asyncio.gather(
+                *(_call_once_each(context, client, agents) for _ in range(_CALLERS))
+            )
             await asyncio.sleep(0 if context.quick else HOLD_MS / 1000)  # The permits expire.
             for _ in range(context.runs):
                 await _compare(context, client, cluster.config.replicas[0].http)
@@ -75,11 +78,17 @@ async def _slowest_grant_ms(client: Client, operation: Awaitable[object]) -> flo
     return slowest_s * 1000
 
 
-async def _call_once_each(client: Client, agents: Iterator[int]) -> None:
+async def _call_once_each(context: Context, client: Client, agents: Iterator[int]) -> None:
     for number in agents:
-        caller = throttle_pb2.ThrottleCaller(name=_PROVIDER, agent_id=f"crawl_{number}")
+        # A log entry takes only a few calls of each priority.
+        priority = types_pb2.Priority.ValueType(PRIORITIES[number % len(PRIORITIES)])
+        caller = throttle_pb2.ThrottleCaller(
+            name=_PROVIDER, agent_id=f"crawl_{number}", priority=priority
+        )
         response = await client.throttle.acquire(throttle_pb2.AcquireRequest(caller=caller))
         assert response.granted, response
+        if number and number % 20_000 == 0:
+            context.log(f"{number:,} agents have called")
 
 
 async def _set_limit(client: Client, rate: str) -> None:
