@@ -66,6 +66,8 @@ install_servers() {
     have node npm || packages+=(nodejs npm)
     have ip || packages+=(iproute2)
     have haproxy || packages+=(haproxy)
+    have make || packages+=(make)
+    have parallel || packages+=(parallel)
     have faketime || packages+=(faketime)
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || packages+=(postgresql)
     [ ${#packages[@]} = 0 ] || apt_get install -y --no-install-recommends "${packages[@]}"

@@ -159,6 +159,33 @@ def descendants(pid: int) -> list[int]:
         return []
 
 
+def ancestors(pid: int) -> list[int]:
+    """Return the IDs of a process's parent, its parent and so on, or none if the process has exited."""
+    try:
+        process = psutil.Process(pid)
+        has_exited = process.status() == psutil.STATUS_ZOMBIE
+        return [] if has_exited else [parent.pid for parent in process.parents()]
+    except psutil.Error:
+        return []
+
+
+def group_members(group: int) -> list[int]:
+    """Return the IDs of the processes in a process group."""
+    members = []
+    for pid in psutil.pids():
+        with suppress(OSError):
+            if os.getpgid(pid) == group:
+                members.append(pid)
+    return members
+
+
+def process_name(pid: int) -> str:
+    try:
+        return psutil.Process(pid).name()
+    except psutil.Error:
+        return ""
+
+
 def command_line(pid: int) -> list[str]:
     try:
         return psutil.Process(pid).cmdline()

@@ -12,17 +12,17 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
-from pathlib import Path
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import host
-from raftalloc.cli.job import reaper
+from raftalloc.cli.job import reaper, terminal
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SIGNAL_EXIT_BASE: Final = 128
+EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _WATCHDOG: Final = 'read _; kill -s KILL -- "-$0"'
 """Kills the group when its input closes, even if SIGKILL has hit both this process and the reaper."""
 _REPORT_BYTES: Final = 1 << 20
@@ -35,7 +35,8 @@ class Job:
     Attributes:
         exit_code: The command's exit code as a shell reports it, or None while it runs.
         exit_signal: The signal that ended the command, or 0.
-        had_terminal: After `close`, whether the command ended in the terminal's foreground.
+        is_interrupted: Whether the job was told to exit. A command that handles that signal and
+            succeeds clears it, except after SIGTERM.
         has_timed_out: Whether the reaper killed the command because of `set_timeout`.
         exited_cpu_s: The CPU time of the processes that the reaper has waited for.
     """
@@ -46,12 +47,16 @@ class Job:
         """Start the command, or raise `OSError`."""
         self.exit_code: int | None = None
         self.exit_signal = 0
-        self.had_terminal = self.has_timed_out = False
+        self.is_interrupted = self.has_timed_out = False
         self.exited_cpu_s = 0.0
         self._is_stopping = False
         self._pid = 0
         self._start_error = errno.ECHILD
+        self._stop_signal = 0
         self._reaper, self._timeouts, self._reports = _start_reaper(command, environment)
+        signal.signal(
+            signal.SIGCHLD, signal.SIG_DFL
+        )  # An inherited SIG_IGN discards exit statuses.
         self.set_timeout(timeout_s)
         self._read_reports()
         if not self._pid:
@@ -59,6 +64,7 @@ class Job:
             raise OSError(self._start_error, os.strerror(self._start_error))
         os.set_blocking(self._timeouts, False)
         os.set_blocking(self._reports, False)
+        self._terminal = terminal.SharedTerminal(self._pid)
         self._watchdog = subprocess.Popen(
             ["/bin/sh", "-c", _WATCHDOG, str(self._pid)],
             stdin=subprocess.PIPE,
@@ -70,10 +76,15 @@ class Job:
     def send(self, signum: int) -> None:
         """Send SIGTERM or SIGKILL to every process, and another signal to the command's group."""
         self._is_stopping |= signum == signal.SIGTERM
+        self.is_interrupted |= signum in EXIT_SIGNALS
         others = self.process_ids() if signum in (signal.SIGTERM, signal.SIGKILL) else []
         if signum == signal.SIGTERM:
             others = _without_nested_jobs(others)
-        with suppress(ProcessLookupError, PermissionError):
+        is_key = signum in terminal.KEY_SIGNALS
+        with (
+            self._terminal.not_relaying() if is_key else nullcontext(),
+            suppress(ProcessLookupError, PermissionError),
+        ):
             os.killpg(self._pid, signum)
         for pid in others:
             with suppress(ProcessLookupError, PermissionError):
@@ -88,45 +99,52 @@ class Job:
     def set_timeout(self, seconds: float) -> None:
         """Have the job killed unless this is called again in time."""
         if seconds < math.inf:
-            with suppress(BrokenPipeError, BlockingIOError):
-                os.write(self._timeouts, reaper.TIMEOUT.pack(seconds))
+            self._tell_reaper(reaper.TIMEOUT.pack(seconds))
 
     def poll(self) -> bool:
         """Handle changes of state, and return whether any process of the job is left."""
+        self.is_interrupted |= self._terminal.relay_keys()
         with suppress(BlockingIOError):
-            while self._reaper:
+            while self._has_reaper:
                 self._read_reports()
-        if not self._reaper and self.exit_code is None:  # Someone killed the reaper.
+        if not self._has_reaper and self.exit_code is None:  # Someone killed the reaper.
             self.send(signal.SIGKILL)
             self.exit_code = SIGNAL_EXIT_BASE + signal.SIGKILL
-        return bool(self._reaper)
+        stop_signal, self._stop_signal = self._stop_signal, 0
+        if stop_signal and self.exit_code is None:
+            self._on_stop(stop_signal)
+        return self._has_reaper
 
     def process_ids(self) -> list[int]:
         """Return the job's processes."""
-        root = self._reaper or (self._pid if self.exit_code is None else 0)
-        return host.descendants(root) if root else []
+        if self._has_reaper:
+            return host.descendants(self._reaper.pid)
+        return host.descendants(self._pid) if self.exit_code is None else []
 
     def close(self) -> None:
         """Kill whatever is left, and take the terminal back."""
         self._close_pipes()
+        self._terminal.close()
         self._watchdog.communicate()
-        self.had_terminal = _pass_terminal(self._pid, os.getpgrp())
+
+    @property
+    def _has_reaper(self) -> bool:
+        return self._reaper.returncode is None
+
+    def _tell_reaper(self, message: bytes) -> None:
+        with suppress(BrokenPipeError, BlockingIOError):
+            os.write(self._timeouts, message)
 
     def _close_pipes(self) -> None:
         os.close(self._timeouts)
         os.close(self._reports)
-        self._wait_for_reaper()
-
-    def _wait_for_reaper(self) -> None:
-        if self._reaper:
-            os.waitpid(self._reaper, 0)
-            self._reaper = 0
+        self._reaper.wait()
 
     def _read_reports(self) -> None:
         """Apply the available reports. Each was written at once, so none is cut short."""
         lines = os.read(self._reports, _REPORT_BYTES).decode().splitlines()
         if not lines:
-            self._wait_for_reaper()
+            self._reaper.wait()
         for word, text in map(str.split, lines):
             number = int(text)
             match word:
@@ -139,37 +157,50 @@ class Job:
                 case reaper.TIMED_OUT:
                     self.has_timed_out = self.exit_code is None
                 case reaper.STATUS if os.WIFSTOPPED(number):
-                    self._on_stop(os.WSTOPSIG(number))
+                    self._stop_signal = os.WSTOPSIG(number)
                 case reaper.STATUS:
                     code = os.waitstatus_to_exitcode(number)
                     self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
                     self.exit_signal = max(0, -code)
+                    self.is_interrupted &= self._is_stopping or code != 0
 
     def _on_stop(self, signum: int) -> None:
         """Give the command the terminal, or else stop with it so that the shell regains control."""
-        own_group = os.getpgrp()
-        if _pass_terminal(self._pid, own_group):  # Ctrl-Z reached only the command's group.
-            _suspend(-own_group)
+        if signum in terminal.ACCESS_SIGNALS:
+            self._on_terminal_access(signum)
+            return
+        if self._terminal.take_back():  # Ctrl-Z reached only the command's group.
+            terminal.suspend(-os.getpgrp(), signal.SIGTSTP)
         elif signum == signal.SIGSTOP:
             return  # Someone paused the command on purpose.
-        elif signum == signal.SIGTSTP or not _pass_terminal(own_group, self._pid):
-            _suspend(os.getpid())
+        else:
+            terminal.suspend(os.getpid(), signal.SIGTSTP)
         self.send(signal.SIGCONT)
 
+    def _on_terminal_access(self, signum: int) -> None:
+        """Do what the kernel would if the command were in the caller's process group."""
+        if self._terminal.lend():
+            self.send(signal.SIGCONT)
+        elif terminal.is_caller_orphaned():  # Nobody can type `fg`, so the access must fail.
+            self._terminal.close()
+            self._tell_reaper(reaper.ORPHAN)
+        else:
+            terminal.suspend_in_background(-os.getpgrp(), signum)
+            self.send(signal.SIGCONT)
 
-def _start_reaper(command: Sequence[str], environment: Mapping[str, str]) -> tuple[int, int, int]:
-    """Return the reaper's process ID, and the pipes to and from it."""
+
+def _start_reaper(
+    command: Sequence[str], environment: Mapping[str, str]
+) -> tuple[subprocess.Popen[bytes], int, int]:
+    """Return the reaper, and the pipes to and from it."""
     (its_input, timeouts), (reports, its_output) = os.pipe(), os.pipe()
     ends = its_input, its_output
     try:
         for descriptor in ends:
             os.set_inheritable(descriptor, True)
         arguments = [sys.executable, "-P", "-m", reaper.__name__, *map(str, ends), *command]
-        return (
-            os.posix_spawn(sys.executable, arguments, environment, setpgroup=0),
-            timeouts,
-            reports,
-        )
+        process = subprocess.Popen(arguments, env=environment, close_fds=False, process_group=0)
+        return process, timeouts, reports
     finally:
         for descriptor in ends:
             os.close(descriptor)
@@ -180,25 +211,3 @@ def _without_nested_jobs(pids: Sequence[int]) -> list[int]:
     reapers = (pid for pid in pids if reaper.__name__ in host.command_line(pid))
     nested = {pid for each in reapers for pid in host.descendants(each)}
     return [pid for pid in pids if pid not in nested]
-
-
-def _suspend(pid: int) -> None:
-    """Stop this process or its group as Ctrl-Z would, and return when it is continued."""
-    handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-    os.kill(pid, signal.SIGTSTP)
-    signal.signal(signal.SIGTSTP, handler)
-
-
-def _pass_terminal(from_group: int, to_group: int) -> bool:
-    """Change the terminal's foreground group if it is `from_group`, and return whether it was."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
-    try:
-        with Path("/dev/tty").open("rb", buffering=0) as terminal:
-            if os.tcgetpgrp(terminal.fileno()) != from_group:
-                return False
-            os.tcsetpgrp(terminal.fileno(), to_group)
-            return True
-    except OSError:  # There is no terminal.
-        return False
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -11,7 +11,6 @@ import ctypes
 import errno
 import os
 import select
-import shutil
 import signal
 import struct
 import sys
@@ -20,8 +19,12 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from raftalloc.cli.job.locale import restore_locale
+
 TIMEOUT: Final = struct.Struct("d")
 """A message to the reaper: the seconds until it kills the job."""
+ORPHAN: Final = TIMEOUT.pack(-1)
+"""A message to the reaper: leave the session, which makes the job an orphaned process group."""
 # A report is a line with one of these words and a number.
 STARTED: Final = "started"  # The command's process ID.
 FAILED: Final = "failed"  # An errno.
@@ -45,13 +48,14 @@ def main(timeouts: int, reports: int, command: list[str]) -> None:
             signal.signal(signum, lambda *_: None)
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    restore_locale()
     try:
         pid = _spawn(command)
     except OSError as error:
         _report(reports, FAILED, error.errno or 0)
         return
     _report(reports, STARTED, pid)
-    threading.Thread(target=_watch, args=(timeouts, reports), daemon=True).start()
+    threading.Thread(target=_watch, args=(timeouts, reports, pid), daemon=True).start()
     with suppress(ChildProcessError):
         while True:
             child, status = os.waitpid(-1, os.WUNTRACED)
@@ -63,28 +67,52 @@ def main(timeouts: int, reports: int, command: list[str]) -> None:
 
 
 def _spawn(command: list[str]) -> int:
+    """Start the command in a new process group. `posix_spawn` would change which signals it ignores."""
+    on_child_exit = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # SIG_IGN discards exit statuses.
+    errors, child_errors = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            os.setpgid(0, 0)
+            signal.signal(signal.SIGCHLD, on_child_exit)
+            for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these.
+                signal.signal(signum, signal.SIG_DFL)
+            _execute(command)
+        except OSError as error:
+            os.write(child_errors, bytes([error.errno or 0]))
+        finally:
+            os._exit(1)
+    os.close(child_errors)
+    failure = os.read(errors, 1)
+    os.close(errors)
+    if failure:
+        os.waitpid(pid, 0)
+        raise OSError(failure[0], os.strerror(failure[0]))
+    return pid
+
+
+def _execute(command: list[str]) -> None:
     try:
-        return os.posix_spawnp(
-            command[0],
-            command,
-            os.environ,
-            setpgroup=0,
-            setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores these.
-        )
+        os.execvp(command[0], command)
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
+    import shutil  # Imported late, so that every job starts sooner.
+
     # Like execvp(3), take a file without `#!` for a shell script.
-    return _spawn(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]])
+    os.execv("/bin/sh", ["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]])
 
 
-def _watch(timeouts: int, reports: int) -> None:
+def _watch(timeouts: int, reports: int, job_group: int) -> None:
     """Wait until the timeouts stop coming, then kill descendants until this process exits."""
     seconds = None
     while select.select([timeouts], [], [], seconds)[0]:
         if not (message := os.read(timeouts, TIMEOUT.size)):
             break
-        (seconds,) = TIMEOUT.unpack(message)
+        if message == ORPHAN:
+            _leave_session(job_group)
+        else:
+            (seconds,) = TIMEOUT.unpack(message)
     os.set_blocking(reports, False)  # The pipe to a stopped reader may be full.
     _report(reports, TIMED_OUT, 0)
     from raftalloc.agent import host  # Imported late, so that every job starts sooner.
@@ -94,6 +122,14 @@ def _watch(timeouts: int, reports: int) -> None:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(_KILL_INTERVAL_S)
+
+
+def _leave_session(job_group: int) -> None:
+    with suppress(OSError):
+        os.setpgid(0, job_group)  # The leader of a group cannot start a session.
+        os.setsid()
+    with suppress(OSError):
+        os.killpg(job_group, signal.SIGCONT)
 
 
 def _report(reports: int, word: str, number: int) -> None:

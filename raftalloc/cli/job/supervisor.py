@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
+from raftalloc.agent import host
 from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import RaftallocError, Rejected
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
 KILL_DELAY_S: Final = 1.0
 """The least time from SIGTERM to SIGKILL when an allocation ends without notice."""
 LEFTOVER_GRACE_S: Final = 10.0
-"""How long processes may outlive the command that started them."""
+"""How long processes may outlive the command that started them, and then how long they may outlive SIGTERM."""
+_NAMES_MAX: Final = 5
 _POLL_S: Final = 0.05
 _MOVE_POLL_S: Final = 0.5
 
@@ -62,23 +64,26 @@ class Supervisor:
         allocation = self._allocation
         moved = asyncio.create_task(self._wait_moved_away())
         has_notice = False
-        kill_at = math.inf
+        kill_at = leftovers_until = math.inf
         try:
             while job.poll():
                 job.set_timeout(self.seconds_covered())
                 self._report_outage()
                 notice = self._describe_preemption() or self._describe_end()
                 if notice and not has_notice:
+                    has_helpers = kill_at == math.inf and bool(job.process_ids())
                     has_notice, kill_at = True, loop_time() + KILL_DELAY_S
-                    if job.exit_code is None:
+                    if job.exit_code is None or has_helpers:
                         self.stopped_because = notice
                         self.was_preempted = bool(self._describe_preemption())
                     job.terminate()
                     notify(f"{notice}; stopping the command")
                     self._advise_on_outage()
                 elif job.exit_code is not None and kill_at == math.inf:
-                    kill_at = loop_time() + LEFTOVER_GRACE_S
-                    job.terminate()
+                    leftovers_until = min(leftovers_until, loop_time() + LEFTOVER_GRACE_S)
+                    if job.is_interrupted or loop_time() >= leftovers_until:
+                        kill_at = loop_time() + LEFTOVER_GRACE_S
+                        _stop_leftovers(job)
                 has_ended = self._loss or (moved.done() and allocation.id != self._original_id)
                 is_leftover = job.exit_code is not None and not notice
                 if loop_time() >= kill_at and (has_ended or is_leftover):
@@ -167,6 +172,19 @@ class Supervisor:
                 if await self._client.allocator.get_many([move.old_id]) == [None]:
                     return
             await asyncio.sleep(_MOVE_POLL_S)
+
+
+def _stop_leftovers(job: Job) -> None:
+    """Stop the processes that outlive the command, and name them unless the caller asked for the stop."""
+    pids = [] if job.is_interrupted else job.process_ids()
+    names = [f"{host.process_name(pid)!r} ({pid})" for pid in pids[:_NAMES_MAX]]
+    job.terminate()
+    if names:
+        others = f" and {len(pids) - len(names)} more" if len(pids) > len(names) else ""
+        notify(
+            f"warning: stopping {', '.join(names)}{others}, still running {LEFTOVER_GRACE_S:g} s "
+            "after the command exited; the command must wait for any work that has to finish"
+        )
 
 
 def notify(text: str) -> None:

@@ -24,15 +24,27 @@ NAME: Final = "commands"
 _FLOOR: Final = "import grpc"
 _RELEASE: Final = "0.9.0"
 _RELEASED_SCRIPT: Final = f"script in {_RELEASE}"
+_RELEASED_RUN: Final = f"run in {_RELEASE}"
 _SCRIPT: Final = """
 from raftalloc import SyncResourceManager
 with SyncResourceManager() as manager, manager.acquire(cpu=0.001, agent_id="script"):
     pass
 """
+_REGISTER: Final = (
+    "-m",
+    "raftalloc.cli.main",
+    "node",
+    "register",
+    "here",
+    "cpu=1",
+    "--attribute",
+    f"hostname={os.uname().nodename}",
+)
 _CASES: Final = {
     _FLOOR: ("-c", _FLOOR),
     "status": ("-m", "raftalloc.cli.main", "status"),
     "submit": ("-m", "raftalloc.cli.main", "submit", "cpu=0.001"),
+    "run": ("-m", "raftalloc.cli.main", "run", "cpu=0.001", "--", "true"),
     "script": ("-c", _SCRIPT),
 }
 
@@ -43,7 +55,9 @@ async def measure(context: Context) -> None:
     cases = {case: (arguments, releases.ROOT) for case, arguments in _CASES.items()}
     if not releases.unavailable_reason(_RELEASE):
         cases[_RELEASED_SCRIPT] = _CASES["script"], releases.shared_source(_RELEASE)
+        cases[_RELEASED_RUN] = _CASES["run"], releases.shared_source(_RELEASE)
     async with harness.started((directory / "local").resolve(), nodes=1, kind=LocalCluster):
+        await asyncio.to_thread(_cpu_seconds, _REGISTER, releases.ROOT, directory)
         for run in range(1 + context.runs):
             for case, (arguments, source) in cases.items():
                 seconds = await asyncio.to_thread(_cpu_seconds, arguments, source, directory)
@@ -66,8 +80,13 @@ def _cpu_seconds(arguments: Sequence[str], source: Path, directory: Path) -> flo
 
 
 def relate(figures: Figures) -> None:
-    """Compare each command with the floor, and the script with a release."""
-    for case, base in (("status", _FLOOR), ("submit", _FLOOR), ("script", _RELEASED_SCRIPT)):
+    """Compare each command with the floor, and the script and `run` with a release."""
+    for case, base in (
+        ("status", _FLOOR),
+        ("submit", _FLOOR),
+        ("script", _RELEASED_SCRIPT),
+        ("run", _RELEASED_RUN),
+    ):
         figures.relate(f"{case} / {base}", (NAME, f"{case}: cpu"), [(NAME, f"{base}: cpu", 1)])
 
 

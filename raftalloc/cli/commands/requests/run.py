@@ -24,7 +24,8 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, send_as_caller
 from raftalloc.cli.job.labels import add_job_labels
-from raftalloc.cli.job.process import SIGNAL_EXIT_BASE, Job
+from raftalloc.cli.job.locale import restore_locale
+from raftalloc.cli.job.process import EXIT_SIGNALS, SIGNAL_EXIT_BASE, Job
 from raftalloc.cli.job.supervisor import Supervisor, notify
 from raftalloc.cli.job.use_meter import UseMeter
 from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_request
@@ -57,7 +58,6 @@ if TYPE_CHECKING:
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 _WAIT_NOTICE_S: Final = 1.0
-_EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _OTHER_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
 _EXAMPLE: Final = "for example: raftalloc run cpu=2 -- python train.py"
 
@@ -204,7 +204,6 @@ class _Runner:
         self._options = options
         self._notice_s = notice_s
         self._hostname = options.hostname or os.uname().nodename
-        self._was_interrupted = False
         self._job: Job | None = None
         self._early_signal = 0
 
@@ -212,7 +211,7 @@ class _Runner:
         session = Session(client, timeout=self._connection.timeout, urgent=True)
         async with aclosing(session):
             self._acquiring = asyncio.create_task(self._acquire(session))
-            self._handle_signals(_EXIT_SIGNALS)
+            self._handle_signals(EXIT_SIGNALS)
             await asyncio.wait([self._acquiring], timeout=_WAIT_NOTICE_S)
             if self._request.wait_ms and not self._acquiring.done():
                 notify("waiting for resources; see `raftalloc queue list`")
@@ -226,9 +225,7 @@ class _Runner:
         job = self._job
         if job is None or job.exit_signal == signal.SIGINT:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
-            # While the command had the terminal, Ctrl-C did not reach the calling script either.
-            is_from_terminal = job is not None and job.had_terminal and not self._was_interrupted
-            os.kill(-os.getpgrp() if is_from_terminal else os.getpid(), signal.SIGINT)
+            os.kill(os.getpid(), signal.SIGINT)
 
     async def _run_job(
         self, client: Client, allocation: Allocation, devices: str, suppliers: dict[str, str]
@@ -248,6 +245,7 @@ class _Runner:
             survives_outage=self._options.survive_outage,
         )
         self._handle_signals(_OTHER_SIGNALS)
+        restore_locale()
         environment = build_environment(allocation, devices, suppliers)
         try:
             job = self._job = Job(self._command, environment, supervisor.seconds_covered())
@@ -304,7 +302,6 @@ class _Runner:
                 asyncio.get_running_loop().add_signal_handler(signum, self._on_signal, signum)
 
     def _on_signal(self, signum: int) -> None:
-        self._was_interrupted |= signum == signal.SIGINT
         if self._job is not None:
             self._job.send(signum)
         elif not self._early_signal:

@@ -110,11 +110,14 @@ def nested(cluster, words):
 class TestProcess:
     def test_environment_input_exit_code_and_leftovers(self, start, manager):
         variables = "$CUDA_VISIBLE_DEVICES $RAFTALLOC_ALLOCATION_ID $RAFTALLOC_FENCING_TOKEN"
-        process = start("gpu=2", f"sleep 600 & echo {variables}; read code; exit $code")
+        process = start(
+            "gpu=2", f"sleep 600 & echo {variables}; read code; exit $code", stderr=subprocess.PIPE
+        )
         line = process.stdout.readline()
         (held,) = manager.allocations_of("cli", keep_alive=False)
         assert line == f"40,41 {held.id} {held.fencing_token}\n"
-        process.communicate("42\n")  # Returns only when `sleep` has closed the pipe too.
+        _, warning = process.communicate("42\n")  # Returns when `sleep` has closed the pipe too.
+        assert "stopping 'sleep'" in warning
         assert process.returncode == 42
 
     def test_listings_show_the_user_program_and_cards(self, start, manager, cluster, raftalloc):

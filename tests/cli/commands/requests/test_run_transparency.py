@@ -1,0 +1,254 @@
+"""Ordinary commands give the same results with and without `raftalloc run`.
+
+In each script, `$RUN` is either empty or the `run` command up to its `--`.
+"""
+
+import asyncio
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pexpect
+import pytest
+
+from raftalloc import SyncResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
+from tests.doc_examples import ROOT, find_example
+from tools.support.waiting import WAIT_TIMEOUT_S, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+GUIDE = ROOT / "docs/guides/run.md"
+PROMISED = r"^(_|RAFTALLOC_\w+|CUDA_VISIBLE_DEVICES|\w+_THREADS|GOMAXPROCS)="
+ENVIRONMENT = f"$RUN env | grep -avE '{PROMISED}' | sort"
+STATE = (
+    "$RUN grep -hE '^(Sig(Blk|Ign)|Umask|Cpus_allowed:|Max )' /proc/self/status /proc/self/limits"
+)
+COMMANDS = {
+    "helpers": "$RUN bash -c 'exec > >(tee log); seq 9999 | tee >(sleep .3; sort -r > sorted) | wc -l' | cat",
+    "no locale": ENVIRONMENT,
+    "changed state": f"umask 27; ulimit -Sn 200; env --ignore-signal=HUP,INT,CHLD --block-signal=USR1 {STATE}",
+    "descriptors": "$RUN ls /proc/self/fd 7>seven",
+    "background helper": "$RUN sh -c '(sleep .3; echo late) & exit 3' | cat; echo $PIPESTATUS",
+    "C locale": rf"LC_CTYPE=C EMPTY= BYTES=$'\351\n' env odd.name=1 {ENVIRONMENT}",
+    "UTF-8 locale": f"LC_CTYPE=C.UTF-8 {ENVIRONMENT}",
+    "missing locale": f"LANG=xx_XX.UTF-8 {ENVIRONMENT}",
+    "Latin-1 text": r"printf 'caf\351 x\n' | $RUN grep x",
+    "default state": STATE,
+    "closed input": "$RUN ls /proc/self/fd <&-",
+    "closed output": "$RUN sh -c 'ls /proc/self/fd > open' >&- 2>&-",
+    "arguments": r"$RUN printf '[%s]' '' 'a b' '*' '~' -- --help --json $'\351'",
+    "streams": "seq 3 | { $RUN sh -c 'read a; echo $a >&2; test -t 1; exit 4$?'; echo $?; cat; }",
+    "broken pipe": "$RUN yes | head -1; echo $PIPESTATUS",
+    "terminal": "$RUN sh -c 'stty -echo </dev/tty; stty -a </dev/tty'",
+    "nested terminal": "$RUN $RUN sh -c 'stty size </dev/tty'",
+}
+IN_CI = ("helpers", "no locale", "changed state", "descriptors")
+# Each step uses the terminal while the other is running, and again when it is interrupted.
+STEP = """
+trap 'sleep .3; stty echo </dev/tty; exit 1' INT
+stty -echo </dev/tty
+touch started$1
+until [ -e started1 -a -e started2 ]; do sleep .05; done
+echo password:
+head -1 </dev/tty >answer$1
+"""
+MAKE = "make -sj2"
+XARGS = "echo 1 2 | xargs -n1 -P2 $RUN sh step"
+PROMPT = "ready>"
+
+
+def heavy(*values):
+    return pytest.param(*values, marks=pytest.mark.heavy)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("transparency") / "local"
+    cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
+    cluster.start()
+    yield cluster
+    asyncio.run(cluster.stop())
+
+
+@pytest.fixture(scope="module")
+def manager(cluster):
+    with SyncResourceManager(config_path=cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
+        manager.register_node(
+            "here", {"cpu": 4}, devices=["T4"] * 2, attributes={"hostname": os.uname().nodename}
+        )
+        yield manager
+
+
+@pytest.fixture
+def environment(cluster, manager, tmp_path):
+    """Return an environment without a locale, as under cron. Afterwards, expect every grant to be released."""
+    yield {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "HOME": str(tmp_path),
+        "RAFTALLOC_ENDPOINTS": cluster.endpoints[0],
+        "RAFTALLOC_TLS_DIRECTORY": cluster.config.tls.directory,
+        "RUN": "raftalloc run cpu=1 --lease 10m --",
+    }
+    asyncio.run(until(lambda: not manager.allocations_of("cli", keep_alive=False)))
+
+
+def observe(script, directory, environment, has_terminal):
+    """Return the output, exit status and files of a script that runs in a new directory."""
+    directory.mkdir()
+    command = ["bash", "-c", f"export -n RUN; {script}; exit $?"]
+    settings = {"cwd": directory, "env": environment, "timeout": WAIT_TIMEOUT_S}
+    if has_terminal:
+        output, status = pexpect.run(
+            shlex.join(command), withexitstatus=True, preexec_fn=reset_signals, **settings
+        )
+    else:
+        result = subprocess.run(
+            command, input=b"", capture_output=True, start_new_session=True, check=False, **settings
+        )
+        output, status = (result.stdout, result.stderr), result.returncode
+    files = {path.name: path.read_bytes() for path in directory.iterdir()}
+    shutil.rmtree(directory)
+    return {"output": output, "status": status, "files": files}
+
+
+def reset_signals():
+    for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)
+
+
+@pytest.mark.parametrize("has_terminal", [False, heavy(True)])
+@pytest.mark.parametrize("name", [name if name in IN_CI else heavy(name) for name in COMMANDS])
+def test_command_gives_the_same_result(name, has_terminal, environment, tmp_path):
+    plain = observe(COMMANDS[name], tmp_path / "work", environment | {"RUN": ""}, has_terminal)
+    wrapped = observe(COMMANDS[name], tmp_path / "work", environment, has_terminal)
+    assert wrapped == plain
+
+
+@pytest.fixture(params=[heavy("plain"), "wrapped"])
+def shell(request, environment, tmp_path):
+    """Return an interactive shell on a terminal."""
+    if not shutil.which("make"):
+        pytest.skip("make is not installed")
+    (tmp_path / "step").write_text(STEP)
+    (tmp_path / "Makefile").write_text("all: 1 2\n1 2:\n\t$(RUN) sh step $@\n")
+    if request.param == "plain":
+        environment["RUN"] = ""
+    with pexpect.spawn(
+        "bash --norc --noediting -b",
+        cwd=tmp_path,
+        env=environment | {"PS1": PROMPT},
+        timeout=WAIT_TIMEOUT_S,
+        preexec_fn=reset_signals,
+    ) as shell:
+        shell.expect(PROMPT)
+        yield shell
+
+
+def expect_prompts(shell):
+    shell.expect("password:")
+    shell.expect("password:")
+
+
+def answer_prompts(shell, directory):
+    shell.sendline("one")
+    shell.sendline("two")
+    shell.expect("status 0")
+    assert {path.read_text() for path in directory.glob("answer*")} == {"one\n", "two\n"}
+
+
+@pytest.mark.parametrize("launcher", [MAKE, heavy(XARGS), heavy(f"$RUN {MAKE}")])
+def test_parallel_steps_can_prompt(shell, launcher, tmp_path):
+    shell.sendline(f"{launcher}; echo status $?")
+    expect_prompts(shell)
+    answer_prompts(shell, tmp_path)
+
+
+@pytest.mark.parametrize("launcher", [XARGS, heavy(MAKE), heavy(f"$RUN {MAKE}")])
+def test_ctrl_c_ends_parallel_steps(shell, launcher, manager):
+    shell.sendline(launcher)
+    expect_prompts(shell)
+    shell.send("\x03")
+    shell.expect(PROMPT)
+    asyncio.run(until(lambda: not manager.allocations_of("cli", keep_alive=False)))
+    shell.sendline("echo status $?")
+    shell.expect("status 130")
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("launcher", [MAKE, XARGS])
+def test_parallel_steps_survive_ctrl_z_bg_and_fg(shell, launcher, tmp_path):
+    shell.sendline(launcher)
+    expect_prompts(shell)
+    shell.delaybeforesend = 0.5  # The speed of a typist.
+    shell.send("\x1a")
+    shell.expect("Stopped")
+    shell.sendline("bg")
+    shell.expect("Stopped")
+    shell.sendline("fg; echo status $?")
+    answer_prompts(shell, tmp_path)
+
+
+@pytest.mark.heavy
+def test_pager_shares_the_terminal_with_the_job(shell):
+    job = "stty size; until [ -e paged ]; do sleep .05; done; stty echo"
+    pager = "read size; stty echo </dev/tty; touch paged"
+    shell.sendline(f"$RUN sh -c '{job}' | sh -c '{pager}'; echo status $?")
+    shell.expect(r"status (\d+)")
+    assert shell.match[1] == b"0"
+
+
+@pytest.mark.heavy
+def test_job_that_no_shell_can_continue_fails_to_read_the_terminal(shell):
+    shell.sendline("($RUN sh -c 'sleep .3; cat /dev/tty' &)")
+    shell.expect("Input/output error")
+
+
+@pytest.mark.heavy
+class TestGuide:
+    @pytest.fixture
+    def bash(self, environment, tmp_path):
+        return lambda script: subprocess.check_output(
+            ["bash", "-ec", script], cwd=tmp_path, env=environment, text=True
+        )
+
+    @pytest.mark.parametrize("launcher", ["make", "parallel"])
+    def test_launcher_runs_every_step(self, bash, launcher, tmp_path):
+        if not shutil.which(launcher):
+            pytest.skip(f"{launcher} is not installed")
+        (tmp_path / "Makefile").write_text(find_example(GUIDE, "make", "sort"))
+        bash("seq 2 -1 1 | tee a.txt b.txt")
+        bash(
+            "make -j a.sorted b.sorted"
+            if launcher == "make"
+            else find_example(GUIDE, "bash", "xargs")
+        )
+        assert bash("cat a.sorted b.sorted").split() == ["1", "2", "1", "2"]
+
+    def test_exclusive_job_rejects_a_second(self, bash, tmp_path):
+        job = find_example(GUIDE, "bash", "exclusive").strip()
+        (tmp_path / "backup").write_text("echo >started; cat finish")
+        bash("chmod +x backup; mkfifo started finish")
+        printed = bash(f"{job} & cat started; {job} || echo $?; echo done >finish; wait")
+        assert printed.split() == ["1", "done"]
+
+    def test_joblib_workers_get_one_thread_each(self, bash, tmp_path):
+        (tmp_path / "sweep.py").write_text(
+            "import joblib, os\n"
+            "print(*joblib.Parallel(2)([joblib.delayed(os.getenv)('MKL_NUM_THREADS')] * 2))"
+        )
+        command = find_example(GUIDE, "bash", "sweep.py")
+        assert bash(command) == "1 1\n"
+        assert bash(command.removeprefix("OMP_NUM_THREADS=1")) == "2 2\n"
+
+    def test_xdist_workers_get_different_cards(self, bash, tmp_path):
+        (tmp_path / "conftest.py").write_text(find_example(GUIDE, "python", "def device"))
+        (tmp_path / "test_cards.py").write_text(
+            "def test_send(device): open('pipe', 'w').write(device)\n"
+            "def test_receive(device): assert {open('pipe').read(), device} == {'cuda:0', 'cuda:1'}\n"
+        )
+        assert "2 passed" in bash("mkfifo pipe; pytest -n 2 --timeout 60")
