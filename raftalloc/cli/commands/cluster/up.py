@@ -25,6 +25,7 @@ from raftalloc.cli.commands.cluster.start_checks import check_data_found
 from raftalloc.cli.commands.cluster.status import print_replica_warnings, replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster
+from raftalloc.cli.replicas.client_variables import drop_client_variables
 from raftalloc.cli.replicas.directory import create_ignored_directory
 from raftalloc.cli.replicas.generated_config import update_include
 from raftalloc.cli.replicas.quorum import find_leader
@@ -128,6 +129,7 @@ def up(
     that are in use without an allocation, and grants those last.
     """
     require_complete("starting a cluster")
+    drop_client_variables()
     if listen is not None:
         listen_host.check_host(listen)
     update_include(directory)
@@ -160,6 +162,7 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
     Lists the work that is still running. A job of `raftalloc run` is stopped
     unless the cluster is back within its --lease.
     """
+    drop_client_variables()
     cluster = LocalCluster.find(directory, needs_config=False)
     running = cluster.running() if cluster else []
     killed = asyncio.run(lifecycle.take_down(cluster)) if cluster else []
