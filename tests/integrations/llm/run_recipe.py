@@ -19,5 +19,5 @@ if __name__ == "__main__":
     sys.addaudithook(stay_on_loopback)
     _, recipe, *workflows = sys.argv
     for workflow in workflows:
-        sys.argv = [recipe, workflow]
+        sys.argv = [recipe, "research", workflow]
         runpy.run_path(recipe, run_name="__main__")
