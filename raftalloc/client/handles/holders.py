@@ -30,6 +30,11 @@ def record_own(allocations: Iterable[types_pb2.Allocation]) -> None:
             _OWN_GRANTS.popitem(last=False)
 
 
+def is_own(holder: types_pb2.Holder) -> bool:
+    """Return whether the holder has a grant in this process."""
+    return (holder.allocation_id, holder.granted_ms) in _OWN_GRANTS
+
+
 def describe_reason(rejection: types_pb2.Rejection) -> str:
     """Return the message of a rejection, followed by its holders."""
     return "; ".join(filter(None, (rejection.message, describe_holders(rejection.holders))))
@@ -61,7 +66,7 @@ def _describe_holder(holder: types_pb2.Holder, kind: str, own: str) -> str:
     if holder.project:  # A coding agent may have forgotten its grant.
         details += f"project {holder.project}", f"held for {_format_since(holder.granted_ms)}"
     name = f"{holder.agent_id} ({', '.join(details)})"
-    if (holder.allocation_id, holder.granted_ms) not in _OWN_GRANTS:
+    if not is_own(holder):
         return name
     # Other processes may use the same agent ID.
     return f"{name} {own}" if holder.allocations_count == 1 else f"{name} with a grant {own}"

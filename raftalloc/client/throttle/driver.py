@@ -25,6 +25,7 @@ from raftalloc.client.throttle.state import (
     TOKEN_REQUEST_TIMEOUT_S,
     LimiterState,
 )
+from raftalloc.client.throttle.waiters import Source
 from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import throttle_pb2
     from raftalloc.client.stubs.throttle import ThrottleService
     from raftalloc.client.throttle.cost import Cost
-    from raftalloc.client.throttle.waiters import Source
+    from raftalloc.client.throttle.waiters import Waiter
 
 # Tokens must expire while the machine is suspended. On Linux, CLOCK_MONOTONIC stops then.
 clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
@@ -44,7 +45,7 @@ PRICING_POLL_S_MIN: Final = 0.001
 PRICING_POLL_S_MAX: Final = 0.25
 
 _log = logging.getLogger(__name__)
-_drivers: Final[weakref.WeakSet[Driver]] = weakref.WeakSet()
+_drivers: Final[weakref.WeakValueDictionary[int, Driver]] = weakref.WeakValueDictionary()
 
 
 class Driver:
@@ -54,6 +55,8 @@ class Driver:
         state: The state machine. Use it through `update`, or while holding `lock`.
         abandoned: Unsettled permits that were garbage collected. A finalizer can interrupt the
             thread that holds the lock, so it cannot settle them itself.
+        bound_permits: By `id`, the open permits that an event loop must settle, with their requests.
+        async_waiters: The event loop of each call that is awaiting a permit.
     """
 
     def __init__(
@@ -63,7 +66,9 @@ class Driver:
         self.lock = threading.Lock()
         self.loop = loop
         self.abandoned: deque[tuple[Source, Cost, Bill, Bill]] = deque()
-        self._service = service
+        self.bound_permits: dict[int, tuple[asyncio.AbstractEventLoop, int]] = {}
+        self.async_waiters: dict[Waiter, asyncio.AbstractEventLoop] = {}
+        self.service = service
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._sleep: asyncio.Task[None] | None = None
@@ -71,11 +76,22 @@ class Driver:
         self._is_woken = False
         self._is_closed = False
         self._downgraded_until = -math.inf
-        _drivers.add(self)
+        _drivers[id(self)] = self
 
     @property
     def credentials_id(self) -> int:
-        return self._service.credentials_id
+        return self.service.credentials_id
+
+    def siblings(self) -> list[Driver]:
+        """Return the drivers of the same manager, including this one."""
+        drivers = (reference() for reference in _drivers.valuerefs())
+        return [each for each in drivers if each and each.service is self.service]
+
+    def requests_bound_to(self, loop: asyncio.AbstractEventLoop) -> int:
+        """Count the admitted requests that cannot end unless `loop` runs."""
+        running = sum(count for owner, count in self.bound_permits.copy().values() if owner is loop)
+        waiters = (waiter for waiter, owner in self.async_waiters.copy().items() if owner is loop)
+        return running + sum(each.cost[0] for each in waiters if isinstance(each.result, Source))
 
     @contextlib.contextmanager
     def update(self) -> Iterator[LimiterState]:
@@ -155,6 +171,7 @@ class Driver:
     def disown(self) -> None:
         """Drop the hold in a forked child, since the parent goes on spending it."""
         self._is_closed = True
+        self.bound_permits.clear()
         self.lock = threading.Lock()
         self.state = LimiterState(self.state.caller, "", outage_timeout=0)
         self.state.stop(forked_error())
@@ -176,7 +193,7 @@ class Driver:
                     CallOutcome.UNKNOWN,
                     billed=(bill, bill - slack, bill > LANE),
                 )
-            request = self.state.poll(now, self._service.is_outage)
+            request = self.state.poll(now, self.service.is_outage)
             delay = self.state.next_poll(now) - now
             is_asleep = self.state.is_asleep
             must_remind = self.state.place.take_reminder()
@@ -218,19 +235,19 @@ class Driver:
         if self.state.assumes_model:
             # Older rules would only pause the model. A 429 for the whole limit also lowers the rate.
             with contextlib.suppress(RaftallocError):
-                if not await self._service.has_model_rates(TOKEN_REQUEST_TIMEOUT_S):
+                if not await self.service.has_model_rates(TOKEN_REQUEST_TIMEOUT_S):
                     request.feedback.ClearField("scope")
         if clock() >= self._downgraded_until:
             delay = BACKGROUND_DELAY_S if self.state.is_background and not self._is_closed else 0
             try:
-                return await self._service.draw(request, timeout=timeout, delay=delay)
+                return await self.service.draw(request, timeout=timeout, delay=delay)
             except RaftallocError as error:
                 if not is_unknown_field(error):
                     raise
             self._downgraded_until = clock() + downgrade.RETRY_S
         downgrade.downgrade(request)
         try:
-            return await self._service.draw(request, timeout=timeout)
+            return await self.service.draw(request, timeout=timeout)
         except InvalidRequest:
             self._downgraded_until = -math.inf  # An upgraded server may require the fields.
             raise
@@ -238,14 +255,14 @@ class Driver:
     async def _await_turn(self) -> None:
         leave_trace()
         request = self.state.turn_request()
-        while not (await self._service.await_turn(request, timeout=TOKEN_REQUEST_TIMEOUT_S)).ready:
+        while not (await self.service.await_turn(request, timeout=TOKEN_REQUEST_TIMEOUT_S)).ready:
             pass
 
     async def _remind(self) -> None:
         leave_trace()
         request = self.state.turn_request(wait_ms=1)
         with contextlib.suppress(RaftallocError):  # The token request reports an outage.
-            await self._service.await_turn(request, timeout=TOKEN_REQUEST_DEADLINE_S)
+            await self.service.await_turn(request, timeout=TOKEN_REQUEST_DEADLINE_S)
 
     def _on_sleep_done(self, task: asyncio.Task[None]) -> None:
         failure = task.cancelled() or task.exception()
@@ -262,7 +279,7 @@ class Driver:
 
 
 def _disown_all() -> None:
-    for driver in _drivers:
+    for driver in _drivers.values():
         driver.disown()
 
 

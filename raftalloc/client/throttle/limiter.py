@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 import threading
 import time
 from collections.abc import Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from raftalloc.client.handles import wait_log
 from raftalloc.client.model.names import check_name
+from raftalloc.client.throttle import long_waits
 from raftalloc.client.throttle.bill import Bill, excess, of_cost, of_usage
 from raftalloc.client.throttle.cost import Cost, check_cost
 from raftalloc.client.throttle.driver import Driver, clock
-from raftalloc.client.throttle.permit import Permit
+from raftalloc.client.throttle.permit import Permit, bind_to_loop
 from raftalloc.client.throttle.usage import TokenUsage, UsageRange
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.quantities import DURATION_MS_MAX
@@ -220,10 +223,16 @@ class RateLimiter(_Limiter):
                 loop.call_soon_threadsafe(resolved.set)
 
         waiter = Waiter(cost, clock(), timeout, notify, None, prepaid, *bills)
-        # This yields even after an immediate refusal, so a polling caller cannot starve the driver.
-        with _queued(driver, waiter), contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout or None):
-                await resolved.wait()
+        report = loop.call_later(wait_log.REPORT_DELAY_S, long_waits.report, driver, waiter)
+        driver.async_waiters[waiter] = loop
+        try:
+            # This yields even after an immediate refusal, so a polling caller cannot starve the driver.
+            with _queued(driver, waiter), contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout or None):
+                    await resolved.wait()
+        finally:
+            report.cancel()
+            del driver.async_waiters[waiter]
         return _unwrap(driver, waiter)
 
 
@@ -315,8 +324,8 @@ class SyncRateLimiter(_Limiter):
             )
         resolved = threading.Event()
         waiter = Waiter(cost, clock(), timeout, resolved.set, None, prepaid, *bills)
-        with _queued(driver, waiter):
-            resolved.wait(timeout or None)
+        with _queued(driver, waiter), wait_log.waiting_thread():
+            _block(driver, waiter, resolved)
         return _unwrap(driver, waiter)
 
 
@@ -342,6 +351,7 @@ class PendingPermit(Coroutine[Any, Any, Permit]):
 
     async def __aenter__(self) -> Permit:
         self._permit = await self._coroutine
+        bind_to_loop(self._permit)
         return self._permit
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -398,6 +408,24 @@ def _queued(driver: Driver, waiter: Waiter) -> Iterator[None]:
     if waiter.result is None:
         with driver.update() as state:
             state.time_out(waiter, clock())
+
+
+def _block(driver: Driver, waiter: Waiter, resolved: threading.Event) -> None:
+    """Block until a call has a result or its timeout has passed, and explain a long wait."""
+    deadline = waiter.deadline if waiter.timeout else math.inf
+
+    def is_over_within(seconds: float) -> bool:
+        return resolved.wait(min(seconds, deadline - clock())) or clock() >= deadline
+
+    if is_over_within(wait_log.REPORT_DELAY_S):
+        return
+    blocked = _running_loop()
+    long_waits.report(driver, waiter, blocks_loop=blocked is not None)
+    while True:
+        if blocked is not None:  # The loop's own waiters may take further slots at any time.
+            long_waits.fail_if_deadlocked(driver, waiter, blocked)
+        if is_over_within(wait_log.REPORT_DELAY_S):
+            return
 
 
 def _unwrap(driver: Driver, waiter: Waiter) -> Permit:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.model.rate_limits import DIMENSIONS, check_count
@@ -207,6 +208,8 @@ class Permit:
             self._source = None
             if source is None:
                 return
+            if driver.bound_permits:
+                driver.bound_permits.pop(id(self), None)
             if self._slack:
                 driver.state.meter.slack -= self._slack
             billed = self._bill or 0, bill, is_estimated
@@ -232,6 +235,7 @@ class Permit:
             self.settle(outcome=CallOutcome.UNKNOWN)
 
     async def __aenter__(self) -> Self:
+        bind_to_loop(self)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -243,7 +247,14 @@ class Permit:
     def __del__(self) -> None:
         source = self._source
         if source is not None:
+            self._driver.bound_permits.pop(id(self), None)
             self._driver.abandoned.append((source, self._estimate, self._bill or 0, self._slack))
+
+
+def bind_to_loop(permit: Permit) -> None:
+    """Record that the running event loop will settle a permit, so that a deadlock can be detected."""
+    if permit._source is not None:
+        permit._driver.bound_permits[id(permit)] = asyncio.get_running_loop(), permit._estimate[0]
 
 
 def _check_outcome(outcome: object, reason: object, scope: object) -> None:

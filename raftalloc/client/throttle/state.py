@@ -19,6 +19,7 @@ from raftalloc.api.v1.throttle_pb2 import (
     DrawRequest,
     DrawResponse,
     ThrottleCaller,
+    Throttled,
 )
 from raftalloc.client.model.rate_limits import DIMENSIONS
 from raftalloc.client.throttle import bill as bills
@@ -187,6 +188,19 @@ class LimiterState:
         """Fail a call that is still waiting, with the reason for the wait."""
         if waiter.result is None:
             self._queue.resolve(waiter, self._explain_wait(waiter.cost, now))
+
+    def fail(self, waiter: Waiter, error: RaftallocError) -> None:
+        """Fail a call that is still waiting."""
+        if waiter.result is None:
+            self._queue.resolve(waiter, error)
+
+    def wait_cause(self) -> Throttled:
+        """Return why calls are waiting. Only a cause that the cluster gave has a `reason`."""
+        if self._outage is not None:
+            return Throttled(message=str(self._outage.error))
+        if self._refusal is not None:
+            return self._refusal.throttled
+        return Throttled(message="earlier calls of this process are ahead in line")
 
     def cancel(self, waiter: Waiter, now: float) -> None:
         """Withdraw a call, and refund its tokens if it had just been admitted."""

@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary, ref
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.nesting import enter_block, leave_block
+from raftalloc.client.handles.wait_log import waiting_thread
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -80,7 +81,8 @@ def blocking_request() -> Iterator[None]:
     """Attribute the requests that the block hands to the manager's thread to the current one."""
     token = _BLOCKED.set(Owner.current(is_blocked=True))
     try:
-        yield
+        with waiting_thread():
+            yield
     finally:
         _BLOCKED.reset(token)
 

@@ -1,12 +1,15 @@
 """The report of a long wait names a blocked event loop or a deadlock only if there is one."""
 
 import asyncio
+import logging
+import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 from raftalloc import Rejected, ResourceRequest, SyncResourceManager
-from raftalloc.client.handles import long_waits
+from raftalloc.client.handles import long_waits, wait_log
 from raftalloc.client.handles.nesting import JOBS_VARIABLE
 from raftalloc.client.handles.pending import withdraw
 
@@ -71,7 +74,7 @@ def test_wait_that_is_awaited_or_in_a_thread_blocks_no_loop(run, manager, caplog
                 await manager.asynchronous.acquire(REQUEST)
 
     run(handler())
-    assert caplog.text.count("is waiting at position") == 2
+    assert caplog.text.count("is waiting (position") == 2
     assert BLOCKED not in caplog.text
 
 
@@ -80,7 +83,7 @@ def test_ordinary_waits_do_not_crowd_out_a_blocked_loop(run, manager, caplog):
         wait_for_core(manager)
 
     with manager.acquire(cpu=1):
-        for _ in range(long_waits.REPORTS_PER_MINUTE):
+        for _ in range(wait_log.REPORTS_PER_MINUTE):
             wait_for_core(manager)
         run(handler())
     assert BLOCKED in caplog.text
@@ -106,3 +109,26 @@ def test_wait_for_an_independent_job_is_no_deadlock(manager, agent, caplog):
         wait_for_core(manager, agent)
     other_job.release()
     assert "deadlock" not in caplog.text
+
+
+@pytest.mark.parametrize("prefix", ["asyncio", ""])  # uvloop does not name its threads.
+@pytest.mark.parametrize(("threads", "is_full"), [(1, True), (2, False)])
+def test_waits_that_fill_a_thread_pool_are_named(manager, caplog, prefix, threads, is_full):
+    with manager.acquire(cpu=1), ThreadPoolExecutor(threads, prefix) as pool:
+        pool.submit(wait_for_core, manager).result()
+    assert ("waits fill a thread pool" in caplog.text) == is_full
+
+
+def test_report_has_the_shortage_line_and_fits_the_terminal(manager, monkeypatch, capfd):
+    monkeypatch.setattr(logging.getLogger(long_waits.__name__), "propagate", False)
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((60, 24)))
+    manager.register_node("postgres", {"db_connections": 4}, provider=True)
+    held = manager.acquire(db_connections=4, agent_id="exporter")
+    with pytest.raises(Rejected):
+        manager.acquire(cpu=1, db_connections=1, wait=True)
+    assert capfd.readouterr().err.splitlines() == [
+        f"raftalloc: request {held.id + 1} is waiting (position 1)",
+        "  postgres: 4 of 4 connections in use; held by exporter",
+        "  holders of db_connections include exporter (4) in this",
+        "    process",
+    ]

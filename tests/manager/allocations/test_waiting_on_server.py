@@ -294,7 +294,7 @@ def test_messages_name_holders_if_the_server_does(
         with pytest.raises(Rejected, match="not enough cpu") as caught:
             await manager.acquire(cpu=1, wait=wait, **TEAM)
         assert ("holders of cpu" in str(caught.value)) == (version != "0.5.0")
-        assert ("not enough cpu" in caplog.text) == bool(wait)
+        assert ("is waiting" in caplog.text) == bool(wait)
 
     with_managers(scenario)
 

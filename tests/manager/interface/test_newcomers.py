@@ -38,7 +38,7 @@ def test_long_wait_logs_its_position_reason_and_holder(
     monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
     pending = run(scenario())
     assert (pending.position, pending.resources) == (1, {"browser": 1})
-    assert f"request {pending.request_id} of agent cell is waiting at position 1" in caplog.text
+    assert f"request {pending.request_id} is waiting (position 1)" in caplog.text
     assert "holders of browser include cell (1) in this process" in caplog.text
 
 
