@@ -19,7 +19,12 @@ pytestmark = pytest.mark.parametrize("release", LATER_RELEASES)
 
 
 def load_expected(release):
-    return json.loads((FIXTURES / release / "expected.json").read_text(encoding="utf-8"))
+    expected = json.loads((FIXTURES / release / "expected.json").read_text(encoding="utf-8"))
+    for outputs in (expected["queries"], expected["audit"]):
+        for command, output in outputs.items():
+            if command.startswith("audit log"):
+                outputs[command] = list(map(reword, output))
+    return expected
 
 
 @pytest.fixture
@@ -80,6 +85,7 @@ REWORDED = {
     "period_ms=1000 ": "period=1s ",
     "[0].dimension=requests spec.rates[0].amount=600 spec.rates[0].period=1m ": ".requests/min=",
     "[0].dimension=requests spec.rates[0].amount=6000 spec.rates[0].period=1s ": ".requests/s=",
+    "[0].dimension=requests spec.rates[0].amount=5 spec.rates[0].period=1s ": ".requests/s=",
     "=spec.rates[0].burst=": "=",
     "[0].kind=tokens.billed allowance.budgets[0].amount": ".tokens.billed/day",
     " allowance.budgets[0].period=DAY": "",
@@ -104,6 +110,5 @@ def reword(record):
 
 
 def test_audit_export_and_archive_read_as_in_the_release(deployment, release):
-    for command, output in load_expected(release)["audit"].items():
-        expected = list(map(reword, output)) if command.startswith("audit log") else output
+    for command, expected in load_expected(release)["audit"].items():
         assert list(differences(expected, deployment.offline(command), command)) == []

@@ -98,6 +98,13 @@ def test_compacted_index_error_names_the_oldest_available(fake_cluster, raftallo
     assert "the oldest available index is 900" in result.stderr
 
 
+def test_compacted_state_error_gives_the_date_and_points_to_the_archive(fake_cluster, raftalloc):
+    fake_cluster.respond("ListNodes", Compacted(5, 900, kept_from_ms=86_400_007))
+    message = raftalloc("at", "nodes", "--index", "5").stderr
+    assert "kept only from 1970-01-02T00:00:00.007Z" in message
+    assert "`raftalloc audit log --until 1970-01-02T00:00:00.007Z`" in message
+
+
 @pytest.mark.parametrize("option", ["--index", "--time"])
 def test_past_queue_names_the_shortages_of_that_moment(option, cli):
     for name in ("mysql", "oracle"):
