@@ -88,7 +88,7 @@ class AllocationMixin(ManagerBase):
         Call `acquire` for each block. Entering a released handle raises `InvalidRequest`.
 
         Of the callers that share an `idempotency_key`, one gets the grant. If that caller dies, a
-        retry takes over its grant or its place in the queue, within three quarters of the lease.
+        retry waits for its lease to expire, and then gets a new grant with a higher fencing token.
         That can take up to 30 seconds even with a shorter `wait`.
 
         Example:

@@ -165,6 +165,28 @@ WITHOUT_LOG = {
     ("total_order", 8),
     # Only the server reads this rule. `required_rules` rejects a sum under older versions.
     ("subtype_limits", 8),
+    # No log of version 9 depends on these.
+    ("distant_starts", 9),
+    ("lenient_matching", 9),
+    ("short_settle", 9),
+    ("bursts_beside_reservations", 9),
+    ("later_occurrences", 9),
+    ("node_id_matching", 9),
+    ("external_bindings", 9),
+    ("node_owners", 9),
+    ("pending_tenants", 9),
+    ("session_eviction", 9),
+    ("screened_buckets", 9),
+    ("costed_calls", 9),
+    ("searches_first", 9),
+    ("model_rates", 9),
+    ("generated_agent_ids", 9),
+    ("rivals_as_granted", 9),
+    ("nested_sole_users", 9),
+    ("nominal_above_default", 9),
+    ("total_order", 9),
+    ("subtype_limits", 9),
+    ("complete_sums", 9),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [

@@ -25,7 +25,7 @@ from tools.simulation.aliases import FAULT_ALIASES, MUTANT_ALIASES
 from tools.simulation.faults import kinds
 from tools.simulation.mutants.registry import MUTANTS, apply_mutant
 from tools.simulation.schedules.registry import first_failing_schedule
-from tools.simulation.seed import prepare_worker, simulate_without_gc
+from tools.simulation.seed import prepare_worker, run_without_gc, simulate, simulate_real_clients
 from tools.simulation.verdict import Verdict
 from tools.simulation.world import FAULT_SECONDS
 from tools.support.reporting import STDOUT, say, write
@@ -87,7 +87,7 @@ def campaign(arguments: argparse.Namespace, mutant: str, allowed: list[str]) -> 
         counts.update(verdict.counts)
         _print_verdict(arguments, verdict)
         if verdict.oracle:
-            violations.append(_violation(verdict, allowed, mutant, arguments.seconds))
+            violations.append(_violation(verdict, allowed, mutant, arguments))
             _print_violation(violations[-1])
             if mutant:
                 found_after = seeds
@@ -116,8 +116,11 @@ def _verdicts(
     arguments: argparse.Namespace, mutant: str, allowed: list[str], started: float
 ) -> Iterator[Verdict]:
     """Yield verdicts in seed order. Extra seeds are queued, so that a slow one leaves no core idle."""
+    simulate_replicas = functools.partial(
+        simulate, allowed=allowed, mutant=mutant, fault_seconds=arguments.seconds
+    )
     run = functools.partial(
-        simulate_without_gc, allowed=allowed, mutant=mutant, fault_seconds=arguments.seconds
+        run_without_gc, simulate_real_clients if arguments.real_clients else simulate_replicas
     )
     seeds = _seeds(arguments, started)
     if arguments.jobs == 1:
@@ -156,10 +159,14 @@ def _seeds(arguments: argparse.Namespace, started: float) -> Iterator[int]:
         yield seed
 
 
-def _violation(verdict: Verdict, allowed: list[str], mutant: str, seconds: float) -> dict[str, Any]:
+def _violation(
+    verdict: Verdict, allowed: list[str], mutant: str, arguments: argparse.Namespace
+) -> dict[str, Any]:
     replay = f"./scripts/simulate --start {verdict.seed} --seeds 1"
-    if seconds != FAULT_SECONDS:
-        replay += f" --seconds {seconds:g}"
+    if arguments.real_clients:
+        replay += " --real-clients"
+    if arguments.seconds != FAULT_SECONDS:
+        replay += f" --seconds {arguments.seconds:g}"
     if sorted(allowed) != sorted(_default_faults(mutant)):
         replay += f" --faults {','.join(allowed)}"
     if mutant:
@@ -252,9 +259,18 @@ def _parse() -> argparse.Namespace:
         action="store_true",
         help="try every mutant; with --seeds or --minutes, run seeds even if a schedule catches it",
     )
+    parser.add_argument(
+        "--real-clients",
+        action="store_true",
+        help="run the Python client under faults of its own, and check that a unit has one holder",
+    )
     parser.add_argument("--json", default="", metavar="FILE", help="write the report; - is stdout")
     parser.add_argument("--verbose", "-v", action="store_true", help="print a line per seed")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    chooses_faults = arguments.faults or arguments.seconds != FAULT_SECONDS
+    if arguments.real_clients and (chooses_faults or arguments.mutant or arguments.table):
+        parser.error("--real-clients takes none of --faults, --seconds, --mutant and --table")
+    return arguments
 
 
 def _parse_faults(text: str) -> list[str]:

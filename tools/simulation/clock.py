@@ -114,3 +114,11 @@ class ReplicaClock:
     def spawn(self, coroutine: Any, name: str) -> asyncio.Task[Any]:
         """Start a task in this process."""
         return self.loop.create_task(coroutine, name=name, context=self.context)
+
+
+def register_task(task: asyncio.Task[Any], context: contextvars.Context) -> None:
+    """Register a task with its process, so that a crash cancels it."""
+    clock = context.get(CURRENT)
+    if clock is not None:
+        clock.tasks[task] = None
+        task.add_done_callback(lambda done: clock.tasks.pop(done, None))

@@ -78,6 +78,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 self._busy_iterations = 0
             while self._timers and self._timers[0][0] <= self.now:
                 self._ready.append(heapq.heappop(self._timers)[2])
+        self._run_ready()
+
+    def _run_ready(self) -> None:
         ready = self._ready
         for _ in range(len(ready)):
             handle = ready.popleft()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import signal
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -16,11 +17,12 @@ from raftalloc.service import series
 from tools.simulation import clock as clocks
 from tools.simulation.faults import kinds
 from tools.simulation.mutants.registry import apply_mutant
+from tools.simulation.real_clients.world import ClientWorld
 from tools.simulation.verdict import Verdict
 from tools.simulation.world import FAULT_SECONDS, World
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
 OCCURRENCES_AHEAD = 3
 """So few that a series depends on extensions by later leaders."""
@@ -41,18 +43,31 @@ def simulate(
     mutant: str = "",
     fault_seconds: float = FAULT_SECONDS,
 ) -> Verdict:
-    """Run one seed, optionally with a mutant. pysyncobj reads the simulated clocks meanwhile."""
-    real_clock = pysyncobj.syncobj.monotonicTime
+    """Run one seed, optionally with a mutant."""
+    with simulating(), apply_mutant(mutant):
+        return World(seed, allowed, fault_seconds).run()
+
+
+def simulate_real_clients(seed: int) -> Verdict:
+    """Run one seed of the Python client under faults."""
+    with simulating():
+        return ClientWorld(seed).run()
+
+
+@contextmanager
+def simulating() -> Iterator[None]:
+    """Let pysyncobj read the simulated clocks, and silence the log."""
     level = logging.root.manager.disable
-    pysyncobj.syncobj.monotonicTime = clocks.current_monotonic
     logging.disable(logging.CRITICAL)
     clear_counted_caches()
     try:
-        with apply_mutant(mutant), mock.patch.object(series, "AHEAD_MAX", OCCURRENCES_AHEAD):
-            return World(seed, allowed, fault_seconds).run()
+        with (
+            mock.patch.object(pysyncobj.syncobj, "monotonicTime", clocks.current_monotonic),
+            mock.patch.object(series, "AHEAD_MAX", OCCURRENCES_AHEAD),
+        ):
+            yield
     finally:
         logging.disable(level)
-        pysyncobj.syncobj.monotonicTime = real_clock
 
 
 def prepare_worker() -> None:
@@ -61,12 +76,10 @@ def prepare_worker() -> None:
     gc.freeze()
 
 
-def simulate_without_gc(
-    seed: int, allowed: Sequence[str], mutant: str, fault_seconds: float
-) -> Verdict:
-    """Run `simulate`, and collect garbage only afterwards."""
+def run_without_gc(run: Callable[[int], Verdict], seed: int) -> Verdict:
+    """Run a seed, and collect garbage only afterwards."""
     gc.disable()
     try:
-        return simulate(seed, allowed, mutant, fault_seconds)
+        return run(seed)
     finally:
         gc.collect()

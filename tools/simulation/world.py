@@ -21,7 +21,7 @@ from tools.simulation.clients.leases import LeaseWitness
 from tools.simulation.clients.migrations import create_callers
 from tools.simulation.clients.pools import run_pool_clients
 from tools.simulation.clients.rate_limits import RateWorkload
-from tools.simulation.clock import CURRENT, ReplicaClock
+from tools.simulation.clock import ReplicaClock, register_task
 from tools.simulation.disk import new_disk
 from tools.simulation.encryption import find_plaintext, keyring_of
 from tools.simulation.faults import kinds
@@ -46,7 +46,6 @@ from tools.simulation.rng import RandomSource
 from tools.simulation.verdict import Verdict
 
 if TYPE_CHECKING:
-    import contextvars
     from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.records import Outcome
@@ -72,7 +71,7 @@ class World:
         self.seed = seed
         self._fault_seconds = fault_seconds
         self.loop = new_loop()
-        self.loop.on_task = _register_task
+        self.loop.on_task = register_task
         self.loop.on_unhandled = self._on_unhandled
         self.plan = draw_plan(RandomSource(seed, "mix"), allowed)
         self.ids = [f"r{number}" for number in range(self.plan.replicas)]
@@ -638,11 +637,3 @@ async def _transfer(process: ReplicaProcess) -> None:
         await process.raft.transfer_leadership("")
     except RaftallocError:
         return  # A transfer may fail under faults.
-
-
-def _register_task(task: asyncio.Task[Any], context: contextvars.Context) -> None:
-    """Register a task with its process, so that a crash cancels it."""
-    clock = context.get(CURRENT)
-    if clock is not None:
-        clock.tasks[task] = None
-        task.add_done_callback(lambda done: clock.tasks.pop(done, None))

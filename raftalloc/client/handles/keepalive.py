@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
@@ -21,8 +20,6 @@ from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
-
-    from raftalloc.client.handles.ownership import Ownership
 
     Renewal = Callable[[allocator_pb2.RenewRequest, float], Awaitable[allocator_pb2.RenewResponse]]
 
@@ -49,23 +46,21 @@ class KeepAlive:
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None] = lambda: None,
-        ownership: Ownership | None = None,
+        leased_at: float | None = None,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
         `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
-        `on_unconfirmed` is called when the lease may have expired; renewal then continues. With an
-        `ownership`, it is called when another caller may have taken the lease over, which is sooner.
+        `on_unconfirmed` is called when the lease may have expired; renewal then continues.
+        `leased_at` is the loop time at which the lease began, and defaults to now.
         """
         if not allocation.lease_ttl_ms or allocation.id in self._renewals:
             return
         loop = asyncio.get_running_loop()
-        granted_at = loop.time() if ownership is None else ownership.confirmed_at
+        granted_at = loop.time() if leased_at is None else leased_at
 
         def start_task() -> None:
-            renewing = self._run(
-                allocation, granted_at, on_renewal, on_loss, on_unconfirmed, ownership
-            )
+            renewing = self._run(allocation, granted_at, on_renewal, on_loss, on_unconfirmed)
             task = loop.create_task(renewing, name=f"keep-alive-{allocation.id}")
             self._renewals[allocation.id] = task
             task.add_done_callback(lambda _: self._renewals.pop(allocation.id, None))
@@ -100,24 +95,20 @@ class KeepAlive:
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None],
-        ownership: Ownership | None,
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
         leave_trace()
         ttl_s = allocation.lease_ttl_ms / 1000
-        renew = partial(self._renew, build_renew_request(allocation), max(ttl_s, TIMEOUT_S_MIN))
-        silence_s_max = ttl_s if ownership is None else ownership.silence_s_max
+        request = build_renew_request(allocation)
         loop = asyncio.get_running_loop()
         sent_at = granted_at
-        expiry = loop.call_at(granted_at + silence_s_max, on_unconfirmed)
+        expiry = loop.call_at(granted_at + ttl_s, on_unconfirmed)
         try:
             while True:
                 await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
                 sent_at = loop.time()
                 try:
-                    response = await (
-                        ownership.renew(allocation.id, renew) if ownership else renew()
-                    )
+                    response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
                 except RaftallocError as error:
                     if not _is_transient(error):
                         _log.warning("allocation %d is lost: %s", allocation.id, error)
@@ -128,7 +119,7 @@ class KeepAlive:
                     )
                 else:
                     expiry.cancel()
-                    expiry = loop.call_at(sent_at + silence_s_max, on_unconfirmed)
+                    expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
                     on_renewal(response.allocation)
         finally:
             expiry.cancel()

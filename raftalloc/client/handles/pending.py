@@ -9,9 +9,9 @@ from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
-    from raftalloc.client.handles.ownership import Ownership
 
-GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", "LEASE_EXPIRED")
+LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", LEASE_EXPIRED)
 
 
 async def withdraw(client: Client, request_id: int, agent_id: str) -> int:
@@ -23,19 +23,6 @@ async def withdraw(client: Client, request_id: int, agent_id: str) -> int:
         if error.code not in GONE_CODES:
             raise
         return 0
-
-
-async def withdraw_own(
-    client: Client, queued: allocator_pb2.Queued, agent_id: str, ownership: Ownership | None
-) -> int:
-    """Like `withdraw`, but raise `Rejected` if another caller has taken the request over."""
-    if ownership is not None:
-        try:
-            await ownership.confirm_request(queued)
-        except Rejected as error:
-            if error.code not in GONE_CODES:
-                raise
-    return await withdraw(client, queued.request_id, agent_id)
 
 
 async def live_members(
@@ -55,3 +42,18 @@ def queued_part(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queue
     if response.granted.HasField("queued"):
         return response.granted.queued
     return None
+
+
+def ever_queued_part(
+    request: allocator_pb2.AllocateRequest, response: allocator_pb2.AllocateResponse
+) -> allocator_pb2.Queued | None:
+    """Like `queued_part`, but also for the rest of an array that left the queue before a replay.
+
+    Such a replay lists only the members that started at once.
+    """
+    queued = queued_part(response)
+    granted = response.granted.allocations
+    has_started_in_part = 0 < len(granted) < request.count and not request.gang
+    if queued is None and response.replayed and request.wait_ms and has_started_in_part:
+        return allocator_pb2.Queued(request_id=granted[0].request_id)
+    return queued

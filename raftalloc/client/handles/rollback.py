@@ -15,9 +15,10 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
-from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S, build_release_request
+from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.members import call_each
-from raftalloc.client.handles.pending import GONE_CODES, live_members, queued_part, withdraw_own
+from raftalloc.client.handles.pending import GONE_CODES, ever_queued_part, live_members, withdraw
+from raftalloc.client.handles.releases import release_with_replacements
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.retry import long_poll_backoff
 from raftalloc.errors import (
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from raftalloc.client.client import Client
-    from raftalloc.client.handles.ownership import Ownership
     from raftalloc.client.rpc.receipts import Receipt
 
 Rollback = concurrent.futures.Future[None]
@@ -58,15 +58,10 @@ class Rollbacks:
         self.running: dict[Rollback, bool] = {}
         """For each rollback, whether a lease would end its grant anyway."""
 
-    def undo_request(
-        self,
-        request: allocator_pb2.AllocateRequest,
-        receipt: Receipt,
-        ownership: Ownership | None = None,
-    ) -> Rollback:
+    def undo_request(self, request: allocator_pb2.AllocateRequest, receipt: Receipt) -> Rollback:
         """Withdraw a request's pending members, and release its granted ones."""
         return self._start(
-            partial(self._undo_request, request, receipt, receipt.stop_sending(), ownership),
+            partial(self._undo_request, request, receipt, receipt.stop_sending()),
             f"a request of agent {request.agent_id}",
             has_lease=bool(request.lease_ttl_ms),
         )
@@ -78,13 +73,11 @@ class Rollbacks:
             commands="`raftalloc reservation list`, and cancel it",
         )
 
-    def release(
-        self, members: Sequence[types_pb2.Allocation], ownership: Ownership | None = None
-    ) -> Rollback:
+    def release(self, members: Sequence[types_pb2.Allocation]) -> Rollback:
         """Release one or more members of a request."""
         first, *others = members
         return self._start(
-            partial(call_each, members, partial(self._release, ownership=ownership)),
+            partial(call_each, members, self._release),
             f"allocation {first.id}" + (f" and {len(others)} more" if others else ""),
             has_lease=bool(first.lease_ttl_ms),
         )
@@ -165,23 +158,22 @@ class Rollbacks:
         request: allocator_pb2.AllocateRequest,
         receipt: Receipt,
         sent: concurrent.futures.Future[None],
-        ownership: Ownership | None,
     ) -> None:
         await asyncio.wrap_future(sent)
         await self._learn_outcome(receipt, _ALLOCATE, allocator_pb2.AllocateResponse)
-        if (response := receipt.response) is None:
+        if (response := receipt.response) is None or receipt.is_foreign:
             return
         if response.rejected.code == KEY_EXPIRED:
             raise _forgotten()
         allocations = response.granted.allocations
-        if (queued := queued_part(response)) is not None:
-            was_pending = await withdraw_own(self._client, queued, request.agent_id, ownership)
+        if (queued := ever_queued_part(request, response)) is not None:
+            was_pending = await withdraw(self._client, queued.request_id, request.agent_id)
             # On a slow leader, needless reads would hold up those that free a grant.
             if was_pending and request.count <= 1 and not request.terms.roles:
                 return
             allocations = await live_members(self._client, queued.request_id, request.agent_id)
         live = [each for each in allocations if each.state != each.STATE_ENDED]
-        await call_each(live, partial(self._release, ownership=ownership))
+        await call_each(live, self._release)
 
     async def _undo_reservation(self, receipt: Receipt) -> None:
         await self._learn_outcome(receipt, _RESERVE, reservations_pb2.ReserveResponse)
@@ -194,19 +186,8 @@ class Rollbacks:
             if error.code not in (*GONE_CODES, "UNKNOWN_RESERVATION"):
                 raise
 
-    async def _release(self, allocation: types_pb2.Allocation, ownership: Ownership | None) -> None:
-        """Release an allocation, and its replacement if it is migrating."""
-        allocator = self._client.allocator
-        try:
-            if ownership is not None:
-                await ownership.confirm_allocation(allocation)
-            response = await allocator.release(build_release_request(allocation))
-            if response.replacement_id:
-                found = await allocator.get(allocator_pb2.GetRequest(id=response.replacement_id))
-                await self._release(found.allocation, ownership)
-        except Rejected as error:
-            if error.code not in GONE_CODES:
-                raise
+    async def _release(self, allocation: types_pb2.Allocation) -> None:
+        await release_with_replacements(self._client, allocation)
 
 
 async def wait_for_rollbacks(rollbacks: Iterable[Rollback], timeout: float) -> None:

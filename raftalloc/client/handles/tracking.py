@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.ownership import KEY_IN_USE
+from raftalloc.client.handles.releases import look_up, release_replacements
 from raftalloc.errors import RaftallocError, Rejected
 from raftalloc.values.times import to_datetime
 
@@ -30,10 +30,8 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.client.handles.cards import CardReader, Cards
     from raftalloc.client.handles.keepalive import KeepAlive
-    from raftalloc.client.handles.ownership import Ownership
 
-ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED", "UNKNOWN_ALLOCATION", KEY_IN_USE)
-"""Rejections after which the caller holds nothing."""
+ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED", "UNKNOWN_ALLOCATION")
 LEASE_UNCONFIRMED: Final = "LEASE_UNCONFIRMED"
 _MIGRATION_REASONS: Final = ("MIGRATED", "MIGRATION_UNDONE")
 """End reasons after which the holder still has another allocation."""
@@ -78,14 +76,12 @@ class AllocationTracker:
         on_update: Callable[[], None],
         on_move: Callable[[Move], None],
         on_loss: Callable[[RaftallocError], None],
-        ownership: Ownership | None = None,
     ) -> None:
         """Register callbacks for state updates, migrations and loss.
 
         `on_loss` fires, possibly more than once, when the allocation ends without a replacement.
         """
         self._client = client
-        self._ownership = ownership
         self._keep_alive = keep_alive
         self._card_reader = card_reader
         self._cards_by_node: dict[str, Cards] = {}
@@ -143,14 +139,14 @@ class AllocationTracker:
         if message.devices:
             self._cards_by_node[message.node_id] = await self._card_reader.read(message)
 
-    def start_renewing(self) -> None:
+    def start_renewing(self, leased_at: float | None = None) -> None:
         allocation_id = self.message.id
         self._keep_alive.start(
             self.message,
             on_renewal=self._on_renewal,
             on_unconfirmed=self._on_unconfirmed,
             on_loss=lambda error: self._on_renewal_failure(allocation_id, error),
-            ownership=self._ownership,
+            leased_at=leased_at,
         )
 
     def update(self, message: types_pb2.Allocation) -> None:
@@ -187,9 +183,7 @@ class AllocationTracker:
         if not has_ended:
             self.message = allocation
             self._on_update()
-        if isinstance(renewal_error, Rejected) and renewal_error.code == KEY_IN_USE:
-            self._report_loss(allocation, renewal_error)  # Any replacement is the new owner's too.
-        elif latest.id != current_id and latest.state in _LIVE_STATES:
+        if latest.id != current_id and latest.state in _LIVE_STATES:
             self._switch_to(latest, has_ended=has_ended)
         # Recheck `previous`: it may have been released during the await.
         elif has_ended and previous_is_live and self.previous is not None:
@@ -233,19 +227,18 @@ class AllocationTracker:
         self.stop()
         await self.finish_move()
         try:
-            replacement = await self._release(self.message)
+            replacement_id = await self._release(self.message)
         except Rejected as error:
             if error.code not in ENDED_CODES:
                 raise
-            allocation = await self._get_or_placeholder(self.message.id)
-            self.released = True
-            replacement = 0 if error.code == KEY_IN_USE else allocation.replacement_id
-            if not (replacement or self.is_rolling_back):
-                self._on_loss(_loss_error(allocation, error))
+            ended = await look_up(self._client, self.message.id)
+            replacement_id = ended.replacement_id
+            if not (replacement_id or self.is_rolling_back):
+                self.released = True
+                self._on_loss(_loss_error(ended, error))
                 raise
+        await release_replacements(self._client, replacement_id)
         self.released = True
-        if replacement:  # A migration raced with the release.
-            await self._release(await self._get(replacement), ignore_ended=True)
 
     async def _adopt_replacement(self, replacement_id: int) -> None:
         """Switch to the replacement if it is live. After an error, the next update retries."""
@@ -295,12 +288,10 @@ class AllocationTracker:
         self.update(message)
 
     def _on_unconfirmed(self) -> None:
-        ttl_s = self.message.lease_ttl_ms / 1000
-        seconds = ttl_s if self._ownership is None else self._ownership.silence_s_max
         self.unconfirmed = Rejected(
             LEASE_UNCONFIRMED,
             f"the lease of allocation {self.message.id} has not been confirmed for "
-            f"{seconds:g} s and may have {'been taken over' if self._ownership else 'expired'}",
+            f"{self.message.lease_ttl_ms / 1000:g} s and may have expired",
             remedy="stop using the resources",
         )
         _log.warning("%s", self.unconfirmed)
@@ -346,8 +337,6 @@ class AllocationTracker:
     async def _release(self, message: types_pb2.Allocation, *, ignore_ended: bool = False) -> int:
         """Release an allocation and return the ID of its replacement, or 0."""
         try:
-            if self._ownership is not None:
-                await self._ownership.confirm_allocation(message)
             return (
                 await self._client.allocator.release(build_release_request(message))
             ).replacement_id

@@ -36,6 +36,16 @@ class Receipt:
     """Whether the write let the leader hold its reply."""
     unpin: Callable[[], None] | None = None
     """Lets the cluster drop an outcome that was unknown."""
+    is_exclusive: bool = False
+    """Whether the write is an `Allocate` whose caller must not share the request under its key."""
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the response may describe another caller's request, which this one must leave alone."""
+        response = self.response
+        if not self.is_exclusive or response is None or response.HasField("rejected"):
+            return False
+        return bool(response.replayed and not response.same_caller)
 
     def settle(self, response: Any) -> None:
         """Record the outcome, which the cluster may then drop."""

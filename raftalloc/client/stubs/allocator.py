@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -33,14 +32,6 @@ LONE_RELEASES_MAX: Final = 4
 """While requests bypass the batches, so few releases cost less alone than as columns."""
 
 
-@dataclass(slots=True)
-class _OpenCalls:
-    """The numbers of calls in flight, which the copies of a stub count together."""
-
-    lone_requests: int = 0
-    releases: int = 0
-
-
 class AllocatorService(generated.AllocatorService):
     """Allocates, renews and releases resources. See `Client` for common arguments and errors."""
 
@@ -58,7 +49,8 @@ class AllocatorService(generated.AllocatorService):
         self._batcher = shared
         self._writer = shared or caller
         self._background_writer = background or caller
-        self._open_calls = _OpenCalls()
+        self._lone_requests = 0
+        self._open_releases = 0
         self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
@@ -120,7 +112,7 @@ class AllocatorService(generated.AllocatorService):
         reply_wait_ms: int,
     ) -> allocator_pb2.AllocateResponse:
         """Send a request whose reply may be held. In a batch, it would hold the other replies."""
-        self._open_calls.lone_requests += 1
+        self._lone_requests += 1
         try:
             return await self._caller.write(
                 self._method("Allocate"),
@@ -131,7 +123,7 @@ class AllocatorService(generated.AllocatorService):
                 metadata=[(REPLY_WAIT, str(reply_wait_ms))],
             )
         finally:
-            self._open_calls.lone_requests -= 1
+            self._lone_requests -= 1
 
     async def allocate_batch(
         self,
@@ -274,15 +266,15 @@ class AllocatorService(generated.AllocatorService):
             Rejected: The allocation is unknown or has ended, or the owner or token does not match.
         """
         allocation_id = request.allocation_id
-        is_alone = self._open_calls.lone_requests and self._open_calls.releases < LONE_RELEASES_MAX
+        is_alone = self._lone_requests and self._open_releases < LONE_RELEASES_MAX
         writer = self._caller if is_alone and self._may_bypass_batches() else self._writer
-        self._open_calls.releases += 1
+        self._open_releases += 1
         try:
             return await writer.write(
                 self._method("Release"), request, allocator_pb2.ReleaseResponse, timeout=timeout
             )
         finally:
-            self._open_calls.releases -= 1
+            self._open_releases -= 1
             self.on_release(allocation_id)
 
     async def get(

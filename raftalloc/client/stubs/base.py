@@ -29,8 +29,10 @@ def background_delay(deadline_s: float) -> float:
 class Service:
     """A stub for the gRPC service named by `path`.
 
-    A manager hands out shallow copies of its stubs, so a stub keeps changing state in objects that they share.
+    A manager hands out views of its stubs, which share every attribute but the anchor.
     """
+
+    __slots__ = ("__dict__", "__weakref__", "_anchor")
 
     path = ""
 

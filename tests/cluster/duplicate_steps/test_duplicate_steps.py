@@ -13,10 +13,11 @@ import time
 from collections import Counter
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-from raftalloc import ResourceManager, ResourceRequest
+from raftalloc import ResourceManager, ResourceRequest, __version__
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.marks import release_source
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -28,6 +29,13 @@ WAVES = 5
 STEPS_PER_WAVE = 40
 LEASE_S = 20
 FORMS = ({}, {"count": 2}, {"count": 2, "gang": True}, {"duration": "1h"})
+
+
+class Block(NamedTuple):
+    started_at: float
+    ended_at: float
+    token: int
+    has_finished: bool
 
 
 class Wave:
@@ -48,7 +56,7 @@ class Wave:
         self.killed_at = 0.0
 
     async def run(self):
-        """Return each step's blocks as (start, end, whether it finished), and the rejections."""
+        """Return each step's blocks, and the rejections."""
         workers = await asyncio.gather(*(self.start_worker() for _ in range(5)))
         victim, *_ = workers
         try:
@@ -110,22 +118,23 @@ class Wave:
         blocks = {step: [] for step in self.options}
         rejections = Counter()
         for output in outputs:
-            entered_at = {}
-            for step, event, at in map(json.loads, output.splitlines()):
+            entered = {}
+            for step, event, at, token in map(json.loads, output.splitlines()):
                 print(step, event, f"{at - self.killed_at:+.2f} s from the kill")
                 if event == "entered":
-                    entered_at[step] = at
+                    entered[step] = Block(at, self.killed_at, token, has_finished=False)
                 elif event == "left":
-                    blocks[step].append((entered_at.pop(step), at, True))
+                    blocks[step].append(entered.pop(step)._replace(ended_at=at, has_finished=True))
                 else:
                     rejections[event] += 1
-            for step, at in entered_at.items():
-                blocks[step].append((at, self.killed_at, False))
+            for step, block in entered.items():
+                blocks[step].append(block)
         return blocks, rejections
 
 
 async def run_waves(cluster, count):
-    takeovers_s = []
+    """Check every step, and return the seconds from each holder's death to its retry's start."""
+    delays_s = []
     rejections = Counter()
     async with ResourceManager(config_path=cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
         await manager.register_node("slots", {"slot": 1_000}, provider=True)
@@ -136,30 +145,19 @@ async def run_waves(cluster, count):
             for step, blocks in blocks_by_step.items():
                 blocks.sort()
                 assert blocks, f"{step} never ran"
-                assert blocks[-1][2], f"no retry finished {step}"
-                for (_, ended_at, _), (started_at, _, _) in pairwise(blocks):
-                    assert ended_at < started_at, f"two blocks of {step} overlap"
-                    takeovers_s.append(started_at - ended_at)
+                assert blocks[-1].has_finished, f"no retry finished {step}"
+                for earlier, later in pairwise(blocks):
+                    assert earlier.ended_at < later.started_at, f"two blocks of {step} overlap"
+                    assert earlier.token < later.token
+                    delays_s.append(later.started_at - earlier.ended_at)
     assert rejections.keys() <= {"KEY_IN_USE", "ALREADY_ENDED"}
-    return takeovers_s, rejections
+    return delays_s
 
 
-def test_no_blocks_overlap_and_retries_proceed_within_a_lease(run, tmp_path, capsys):
-    async def scenario():
-        async with LocalCluster.create(tmp_path, any_ports=True) as cluster:
-            cluster.start()
-            await cluster.wait_responsive()
-            return await run_waves(cluster, WAVES)
-
-    takeovers_s, rejections = run(scenario(), timeout=800)
-    with capsys.disabled():
-        print(
-            f"\n{len(takeovers_s)} takeovers, the slowest in {max(takeovers_s):.1f} s; {rejections}"
-        )
-    assert max(takeovers_s) < LEASE_S
-
-
-def test_takeover_works_on_the_previous_release(run, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("release", "waves"), [(None, WAVES), ("0.9.0", 1), ("0.8.0", 1)])
+def test_every_step_finishes_and_no_blocks_overlap(
+    run, tmp_path, monkeypatch, capsys, release, waves
+):
     async def scenario():
         async with LocalCluster.create(tmp_path, any_ports=True) as cluster:
             start = cluster.start
@@ -167,14 +165,20 @@ def test_takeover_works_on_the_previous_release(run, tmp_path, monkeypatch):
             def start_released(*replica_ids):
                 with monkeypatch.context() as patch:
                     patch.chdir(tmp_path)
-                    patch.setenv("PYTHONPATH", str(release_source("0.8.0")))
+                    patch.setenv("PYTHONPATH", str(release_source(release)))
                     return start(*replica_ids)
 
-            monkeypatch.setattr(cluster, "start", start_released)
+            if release:
+                monkeypatch.setattr(cluster, "start", start_released)
             cluster.start()
             await cluster.wait_responsive()
-            assert (await cluster.status("n1")).version == "0.8.0"
-            return await run_waves(cluster, 1)
+            assert (await cluster.status("n1")).version == (release or __version__)
+            return await run_waves(cluster, waves)
 
-    takeovers_s, _ = run(scenario(), timeout=800)
-    assert max(takeovers_s) < LEASE_S
+    delays_s = run(scenario(), timeout=800)
+    assert delays_s, "no holder was killed"
+    # The simulator bounds this delay, in virtual time.
+    with capsys.disabled():
+        print(
+            f"\n{len(delays_s)} retries with {LEASE_S} s leases, the slowest in {max(delays_s):.1f} s"
+        )

@@ -9,17 +9,19 @@ import time
 from raftalloc import OutcomeUnknown, Rejected, ResourceManager, Unavailable
 
 
-def report(step, event):
+def report(step, event, token=0):
     # This clock is the same in every process.
-    print(json.dumps([step, event, time.perf_counter()]), flush=True)
+    print(json.dumps([step, event, time.perf_counter(), token]), flush=True)
 
 
 async def run_step(manager, step, delay_s, work_s, options):
     await asyncio.sleep(delay_s)
     while True:
         try:
-            async with manager.acquire(slot=1, agent_id=step, idempotency_key=step, **options):
-                report(step, "entered")
+            async with manager.acquire(
+                slot=1, agent_id=step, idempotency_key=step, **options
+            ) as held:
+                report(step, "entered", held.fencing_token)
                 await asyncio.sleep(work_s)
                 report(step, "left")
         except (OutcomeUnknown, Unavailable):

@@ -2,15 +2,12 @@
 
 import asyncio
 from contextlib import asynccontextmanager
-from itertools import chain, repeat
 
 import pytest
 
 from raftalloc import OutcomeUnknown, Rejected, ResourceRequest
-from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.batching.columns import pack
-from raftalloc.client.handles.cleanup import build_renew_request
-from raftalloc.client.handles.keys import takeover
+from raftalloc.api.v1 import access_pb2, allocator_pb2
+from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.session import Session
 from raftalloc.manager.acquire_options import build_message
 from tests.server.auth.support import apply, open_harness
@@ -19,6 +16,7 @@ from tools.support.waiting import until
 POD = "step-7d9f8b6c5-x2k4q"
 LEASE_S = 3
 STEP = {"cpu": 1, "agent_id": POD, "idempotency_key": "run-7", "lease_ttl": LEASE_S, "wait": True}
+WAITING = "whether its lease expires"
 FORMS = {
     "one": {},
     "gang": {"count": 2, "gang": True},
@@ -32,10 +30,11 @@ class Site:
 
     def __init__(self, harness):
         self.harness = harness
+        self.principal = "team"
         self.sessions = []
 
     async def start_process(self):
-        session = Session(await self.harness.as_principal("team"), timeout=60)
+        session = Session(await self.harness.as_principal(self.principal), timeout=60)
         self.sessions.append(session)
         return session
 
@@ -51,6 +50,16 @@ class Site:
     async def block(self, agent_id):
         """Fill the agent's limit, and return the call that frees it."""
         return (await self.acquire(agent_id=agent_id, idempotency_key=None, cpu=2)).release
+
+    async def use_role(self, role):
+        definition = access_pb2.Role(name="allocate-only", permissions=["allocate"])
+        await self.harness.admin.access.set_role(access_pb2.SetRoleRequest(role=definition))
+        self.principal = role
+        await self.harness.bind(self.principal, role, quota="team")
+
+    async def until_members(self, count):
+        while len(await self.members()) < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
     async def members(self, agent_id=POD):
         query = allocator_pb2.ListRequest(agent_id=agent_id)
@@ -128,102 +137,70 @@ def test_duplicate_of_a_waiter_is_rejected_and_cancels_nothing(in_every_form):
 
 
 @pytest.mark.slow
-def test_one_of_many_retries_takes_over_the_grant_of_a_dead_caller(in_every_form):
+def test_one_of_many_retries_gets_a_new_grant_after_a_dead_caller(in_every_form):
     async def scenario(site, options):
-        first = (await site.submit_and_die(**options)).granted.allocations[0]
+        last = (await site.submit_and_die(**options)).granted.allocations[-1]
         retries = [site.acquire(**options) for _ in range(5)]
         results = await asyncio.gather(*retries, return_exceptions=True)
         handle, *errors = sorted(results, key=lambda each: isinstance(each, Rejected))
         assert [each.code for each in errors] == ["KEY_IN_USE"] * 4
-        assert handle.fencing_token == first.fencing_token
+        assert handle.fencing_token > last.fencing_token
 
     in_every_form(scenario)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("freed_after_s", [LEASE_S / 2, LEASE_S * 1.1])
-def test_retry_takes_over_the_place_of_a_dead_waiter(in_every_form, freed_after_s):
+@pytest.mark.parametrize("freed_after_s", [0, LEASE_S * 1.1])
+def test_retry_of_a_dead_waiter_makes_a_new_request(in_every_form, freed_after_s):
     async def scenario(site, options):
         free = await site.block(options["agent_id"])
         queued = (await site.submit_and_die(**options)).queued
         retry = asyncio.create_task(site.acquire(**options))
         await asyncio.sleep(freed_after_s)
         await free()
-        assert (await retry).id == queued.request_id
+        assert (await retry).request_id > queued.request_id
 
     in_every_form(scenario)
 
 
 @pytest.mark.slow
-def test_silent_holder_loses_its_handle_and_leaves_the_grant_to_the_retry(on_site):
-    async def pause(site, key):
-        options = {"agent_id": key, "idempotency_key": key}
-        process = await site.start_process()
-        first = await site.acquire(process, **options)
-        process.keep_alive.stop(first.id)
-        return first, await site.acquire(**options)
-
-    async def resume_by_renewing(site):
-        first, _ = await pause(site, "renews")
-        first.keep()
-        await until(lambda: first.lost and first.lost.code == "KEY_IN_USE")
-        assert await code_of(first.release()) == "KEY_IN_USE"
-        assert await site.members("renews")
-
-    async def resume_by_leaving(site):
-        first, _ = await pause(site, "leaves")
-        async with first:
-            pass
-        assert first.lost.code == "KEY_IN_USE"
-        assert await site.members("leaves")
-
-    on_site(lambda site: asyncio.gather(resume_by_renewing(site), resume_by_leaving(site)))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("ending", ["grant", "cancellation"])
-def test_silent_waiter_leaves_the_request_to_the_retry(on_site, monkeypatch, ending):
+@pytest.mark.parametrize("role", ["agent", "allocate-only"])
+def test_silent_holder_cannot_change_the_grant_of_its_retry(on_site, role):
     async def scenario(site):
-        free = await site.block(POD)
+        await site.use_role(role)
+        options = {"cpu": 2, "wait": None, "idempotency_key": "k" * 256}
         process = await site.start_process()
-        monkeypatch.setattr(
-            process._acquirer._renewals, "renew_owned", lambda *_, **__: asyncio.sleep(0)
-        )
-        first = asyncio.create_task(site.acquire(process))
-        await asyncio.sleep(0.5)
-        retry = asyncio.create_task(site.acquire())
-        await asyncio.sleep(LEASE_S)
-        if ending == "cancellation":
-            first.cancel()
-            await asyncio.wait([first])
-        await free()
-        if ending == "grant":
-            assert await code_of(first) == "KEY_IN_USE"
-        assert [each.id for each in await site.members()] == [(await retry).id]
+        async with await site.acquire(process, **options) as first:
+            process.keep_alive.stop(first.id)
+            retry = await site.acquire(**options)
+            assert await code_of(first.resize({"cpu": 1})) == "LEASE_EXPIRED"
+        (held,) = await site.members()
+        assert first.lost.code == "LEASE_EXPIRED"
+        assert held.id == retry.id
+        assert held.resources == {"cpu": 2_000}
 
     on_site(scenario)
 
 
-def test_one_of_the_retries_that_renew_in_one_entry_takes_over(on_site, monkeypatch):
+@pytest.mark.slow
+@pytest.mark.parametrize("starts_in_part", [False, True])
+def test_duplicate_follows_a_migration_and_leaves_the_replacement_alone(on_site, starts_in_part):
     async def scenario(site):
-        await site.submit_and_die(lease_ttl="1h")
-        processes = [await site.start_process() for _ in range(3)]
-        barrier = asyncio.Barrier(len(processes))
-        replies = []
+        await site.harness.add_node("spare")
+        options = {"count": 2} if starts_in_part else {}
+        other = await site.acquire(idempotency_key=None)
+        acquiring = asyncio.create_task(site.acquire(**options))
+        await site.until_members(2)
+        await other.release()
+        first = await acquiring
+        migration = allocator_pb2.MigrateRequest(allocation_id=first.id, grace_ms=600_000)
+        await site.harness.admin.allocator.migrate(migration)
+        await first.wait_moved()
+        await first.finish_move()
 
-        async def renew_together(attempt, member):
-            if await barrier.wait() == 0:
-                rows = pack([build_renew_request(member)] * len(processes))
-                replies.append(await attempt._client.allocator.apply(rows))
-            await barrier.wait()
-            return replies[0].index
-
-        monkeypatch.setattr(takeover.Takeover, "_renew", renew_together)
-        monkeypatch.setattr(takeover.Takeover, "_remaining_s", 0)
-        retries = (site.acquire(each, lease_ttl="1h") for each in processes)
-        results = await asyncio.gather(*retries, return_exceptions=True)
-        codes = sorted(getattr(each, "code", type(each).__name__) for each in results)
-        assert codes == ["Allocation", "KEY_IN_USE", "KEY_IN_USE"]
+        with pytest.raises(Rejected, match="is using request"):
+            await site.acquire(**options)
+        assert first.id in [each.id for each in await site.members()]
 
     on_site(scenario)
 
@@ -232,21 +209,10 @@ def test_key_of_a_finished_array_that_had_queued_is_rejected_as_ended(on_site):
     async def scenario(site):
         free = await site.block(POD)
         first = asyncio.create_task(site.acquire(count=2, lease_ttl="1h"))
-        while len(await site.members()) < 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await site.until_members(2)
         await free()
         await (await first).release()
         assert await code_of(site.acquire(count=2, lease_ttl="1h")) == "ALREADY_ENDED"
-
-    on_site(scenario)
-
-
-def test_late_holder_that_nobody_replaced_still_releases(on_site):
-    async def scenario(site):
-        first = await site.acquire(lease_ttl=100)
-        first._ownership.confirmed_at -= 90
-        await first.release()
-        assert not await site.members()
 
     on_site(scenario)
 
@@ -259,7 +225,7 @@ def test_cancelled_duplicate_leaves_the_request_alone(on_site, caplog, waits):
         await site.submit_and_die(lease_ttl="1h")
         before = await site.members()
         duplicate = asyncio.create_task(site.acquire(lease_ttl="1h"))
-        await until(lambda: "taking it over" in caplog.text)
+        await until(lambda: WAITING in caplog.text)
         duplicate.cancel()
         await asyncio.wait([duplicate])
         await site.sessions.pop().aclose()
@@ -272,55 +238,42 @@ def test_duplicate_learns_that_the_holder_has_finished(on_site, caplog):
     async def scenario(site):
         first = await site.acquire(lease_ttl="1h")
         duplicate = asyncio.create_task(site.acquire(lease_ttl="1h"))
-        await until(lambda: "taking it over" in caplog.text)
+        await until(lambda: WAITING in caplog.text)
         await first.release()
         assert await code_of(duplicate) == "ALREADY_ENDED"
 
     on_site(scenario)
 
 
-def test_wait_bounds_the_watch_of_a_long_lease(on_site, monkeypatch):
+@pytest.mark.parametrize(
+    "options",
+    [{"lease_ttl": "15m", "wait": 60}, {"lease_ttl": "1h", "duration": "20m"}, {"lease_ttl": 0}],
+)
+def test_retry_that_cannot_await_an_expiry_is_rejected_at_once_with_a_working_remedy(
+    on_site, caplog, options
+):
     async def scenario(site):
-        await site.submit_and_die(lease_ttl="1h", wait=0.01)
-        assert await code_of(site.acquire(lease_ttl="1h", wait=0.01)) == "KEY_IN_USE"
-        assert await site.members()
+        (dead,) = (await site.submit_and_die(cpu=2, **options)).granted.allocations
+        with pytest.raises(Rejected) as caught:
+            await site.acquire(cpu=2, **options)
+        assert caught.value.code == "KEY_IN_USE"
+        assert WAITING not in caplog.text
+        assert caught.value.remedy.endswith(
+            f"release --request {dead.id}` and retry with a new key"
+        )
 
-    monkeypatch.setattr(takeover, "WATCH_S_MIN", 0)
+        await site.sessions[0].client.allocator.release(build_release_request(dead))
+        assert await site.acquire(cpu=2, idempotency_key="run-8", **options)
+
     on_site(scenario)
 
 
-def test_takeover_that_would_come_after_the_wait_is_rejected_at_once(on_site, caplog):
+def test_short_wait_outlasts_the_default_lease(on_site, caplog):
     async def scenario(site):
-        await site.submit_and_die(lease_ttl="1h", wait="10m")
-        assert await code_of(site.acquire(lease_ttl="1h", wait="10m")) == "KEY_IN_USE"
-        assert "taking it over" not in caplog.text
-
-    on_site(scenario)
-
-
-@pytest.mark.slow
-def test_slow_reads_do_not_let_the_lease_expire_before_the_takeover(on_site, monkeypatch):
-    find_member = takeover.Takeover._find_member
-    delays_s = chain([0], repeat(2.5))
-
-    async def find_slowly(attempt):
-        await asyncio.sleep(next(delays_s))
-        return await find_member(attempt)
-
-    async def scenario(site):
-        process = await site.start_process()
-        (first,) = (await site.submit_and_die(lease_ttl=8)).granted.allocations
-        assert (await site.acquire(process, lease_ttl=8)).id == first.id
-
-    monkeypatch.setattr(takeover.Takeover, "_find_member", find_slowly)
-    on_site(scenario)
-
-
-def test_grant_without_a_lease_is_never_taken_over(on_site):
-    async def scenario(site):
-        await site.submit_and_die(lease_ttl=0)
-        assert await code_of(site.acquire(lease_ttl=0)) == "KEY_IN_USE"
-        assert await site.members()
+        await site.submit_and_die(lease_ttl=30, wait=0.01)
+        retry = asyncio.create_task(site.acquire(lease_ttl=30, wait=0.01))
+        await until(lambda: WAITING in caplog.text)
+        assert retry.cancel()
 
     on_site(scenario)
 
@@ -339,19 +292,21 @@ def test_remedy_without_a_lease_names_the_command_that_ends_the_request(on_site,
     on_site(scenario)
 
 
-def lose_first_reply(session, monkeypatch):
+def lose_first_reply(session, monkeypatch, meanwhile=None):
     allocate = session.client.allocator.allocate
 
     async def apply_and_fail(*arguments, **options):
         monkeypatch.setattr(session.client.allocator, "allocate", allocate)
         await allocate(*arguments, **options)
+        if meanwhile:
+            await meanwhile()
         raise OutcomeUnknown("the reply was lost")
 
     monkeypatch.setattr(session.client.allocator, "allocate", apply_and_fail)
 
 
 @pytest.mark.parametrize("lease_ttl", ["1h", 0])
-def test_retry_after_an_unknown_outcome_needs_no_takeover(on_site, monkeypatch, lease_ttl):
+def test_retry_after_an_unknown_outcome_resumes_its_own_request(on_site, monkeypatch, lease_ttl):
     async def scenario(site):
         process = await site.start_process()
         lose_first_reply(process, monkeypatch)
@@ -363,7 +318,18 @@ def test_retry_after_an_unknown_outcome_needs_no_takeover(on_site, monkeypatch, 
     on_site(scenario)
 
 
-def test_retry_within_one_call_needs_no_takeover(on_site, monkeypatch):
+def test_resumed_array_gets_the_members_that_started_after_its_reply_was_lost(on_site, monkeypatch):
+    async def scenario(site):
+        other = await site.acquire(idempotency_key=None, lease_ttl="1h")
+        process = await site.start_process()
+        lose_first_reply(process, monkeypatch, meanwhile=other.release)
+        handle = await site.acquire(process, count=2, lease_ttl="1h")
+        assert [each.id for each in handle.members] == [each.id for each in await site.members()]
+
+    on_site(scenario)
+
+
+def test_retry_within_one_call_resumes_its_own_request(on_site, monkeypatch):
     async def scenario(site):
         process = await site.start_process()
         lose_first_reply(process, monkeypatch)

@@ -3,6 +3,7 @@
 import multiprocessing
 import re
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -10,7 +11,7 @@ from raftalloc.security.keyring import OVERHEAD_BYTES, Key
 from tools.simulation.__main__ import HASH_SEED
 from tools.simulation.mutants.registry import MUTANTS, apply_mutant
 from tools.simulation.schedules.registry import SCHEDULES, run_schedule
-from tools.simulation.seed import prepare_worker, simulate, simulate_without_gc
+from tools.simulation.seed import prepare_worker, run_without_gc, simulate
 
 SEEDS_MAX = 12
 
@@ -144,7 +145,8 @@ def test_every_mutant_is_described_and_tested():
 def test_random_seed_catches_mutant(mutant, worker):
     start, seconds = STARTS.get(mutant, 0), SECONDS.get(mutant, 15)
     for seed in range(start, start + SEEDS_MAX):
-        run = worker.submit(simulate_without_gc, seed, MUTANTS[mutant].faults, mutant, seconds)
+        options = {"allowed": MUTANTS[mutant].faults, "mutant": mutant, "fault_seconds": seconds}
+        run = worker.submit(run_without_gc, partial(simulate, **options), seed)
         verdict = run.result()
         if verdict.oracle:
             break

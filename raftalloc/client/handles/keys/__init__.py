@@ -1,1 +1,1 @@
-"""Let one caller at a time use a request that several callers made with the same idempotency key."""
+"""Let one caller at a time run a step that several callers request with the same idempotency key."""

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.multiplex import WAITS_PER_CALL_MAX
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.handles.keepalive import TIMEOUT_S_MIN, renewal_interval
 from raftalloc.client.handles.pending import live_members
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftalloc.client.client import Client
-    from raftalloc.client.handles.ownership import Ownership
 
 _EARLY_FRACTION: Final = 0.25
 """How much of its first interval a request gives up, at most, to join a group."""
@@ -67,39 +65,17 @@ class WaitRenewals:
                 if self._newest_by_ttl.get(ttl_s) is group:
                     del self._newest_by_ttl[ttl_s]
 
-    async def renew_owned(
-        self, request_id: int, agent_id: str, ttl_s: float, ownership: Ownership, *, at_once: bool
-    ) -> None:
-        """Renew a pending request with an idempotency key until cancelled. It joins no group."""
-        leave_trace()
-        request = allocator_pb2.RenewWaitRequest(request_id=request_id, agent_id=agent_id)
-        due_at = loop_time() if at_once else ownership.confirmed_at + renewal_interval(ttl_s)
-        while True:
-            await asyncio.sleep(due_at - loop_time())
-            due_at = loop_time() + renewal_interval(ttl_s)
-            with suppress(RaftallocError):
-                await ownership.renew(request_id, partial(self._send, request, ttl_s))
-
     async def renew_early_members(
-        self,
-        request_id: int,
-        agent_id: str,
-        ttl_s: float,
-        ownership: Ownership | None,
-        *,
-        at_once: bool,
+        self, request_id: int, agent_id: str, ttl_s: float, *, at_once: bool
     ) -> None:
         """Renew an array's granted members, which have no handle yet, until cancelled."""
-        renew = ownership.renew_allocation if ownership else self._renew_member
+        renew = self._client.allocator.renew
         await asyncio.sleep(0 if at_once else renewal_interval(ttl_s))
         while True:
             with suppress(RaftallocError):
                 members = await live_members(self._client, request_id, agent_id)
-                await asyncio.gather(*map(renew, members))
+                await asyncio.gather(*map(renew, map(build_renew_request, members)))
             await asyncio.sleep(renewal_interval(ttl_s))
-
-    async def _renew_member(self, member: types_pb2.Allocation) -> types_pb2.Allocation:
-        return (await self._client.allocator.renew(build_renew_request(member))).allocation
 
     def _start_group(self, ttl_s: float, delay_s: float) -> _Group:
         group = _Group(loop_time() + _EARLY_FRACTION * delay_s)
@@ -130,9 +106,7 @@ class WaitRenewals:
         with suppress(RaftallocError):
             await self._send(request, ttl_s)
 
-    async def _send(
-        self, request: allocator_pb2.RenewWaitRequest, ttl_s: float
-    ) -> allocator_pb2.RenewWaitResponse:
-        return await self._client.allocator.renew_wait(
+    async def _send(self, request: allocator_pb2.RenewWaitRequest, ttl_s: float) -> None:
+        await self._client.allocator.renew_wait(
             request, ttl=ttl_s, timeout=max(ttl_s, TIMEOUT_S_MIN)
         )

@@ -1,0 +1,64 @@
+"""Renew a grant that may have reached the client late, before the caller uses it.
+
+After a lost reply or a pause, the lease may have expired, and another agent may hold the resources.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.client.handles.cleanup import build_renew_request
+from raftalloc.client.handles.pending import GONE_CODES, LEASE_EXPIRED
+from raftalloc.client.rpc.retry import loop_time
+from raftalloc.errors import Rejected
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1 import types_pb2
+    from raftalloc.client.client import Client
+    from raftalloc.client.handles.decision import Decision
+    from raftalloc.client.handles.waiting.deadline import WaitDeadline
+
+RENEWALS_MAX: Final = 3
+"""A renewal can be late too. If all are, the handle reports an unconfirmed lease."""
+
+
+async def renew_if_late(client: Client, decision: Decision, deadline: WaitDeadline) -> Decision:
+    """Return the decision with at least half of each lease left, or with the members that have ended."""
+    for _ in range(RENEWALS_MAX):
+        if not _may_be_late(decision):
+            break
+        decision = await deadline.read(partial(_renew_members, client, decision))
+    return decision
+
+
+def _may_be_late(decision: Decision) -> bool:
+    members = decision.allocations
+    if not members or not members[0].lease_ttl_ms:
+        return False
+    if any(each.state == each.STATE_ENDED for each in members):
+        return False
+    half_lease_s = members[0].lease_ttl_ms / 2000
+    return decision.leased_at is None or loop_time() - decision.leased_at > half_lease_s
+
+
+async def _renew_members(client: Client, decision: Decision) -> Decision:
+    sent_at = loop_time()
+    members = await asyncio.gather(*(_renew(client, each) for each in decision.allocations))
+    has_lapsed = all(each.end_reason == LEASE_EXPIRED for each in members)
+    return replace(decision, allocations=tuple(members), has_lapsed=has_lapsed, leased_at=sent_at)
+
+
+async def _renew(client: Client, member: types_pb2.Allocation) -> types_pb2.Allocation:
+    try:
+        return (await client.allocator.renew(build_renew_request(member))).allocation
+    except Rejected as error:
+        if error.code not in GONE_CODES:
+            raise
+        ended = copy.copy(member)
+        ended.state = ended.STATE_ENDED
+        ended.end_reason = LEASE_EXPIRED if error.code == LEASE_EXPIRED else ""
+        return ended

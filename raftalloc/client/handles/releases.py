@@ -1,0 +1,39 @@
+"""Release an allocation together with the replacements that migrations have given it meanwhile."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.handles.pending import GONE_CODES
+from raftalloc.errors import Forbidden, Rejected
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
+
+
+async def release_with_replacements(client: Client, allocation: types_pb2.Allocation) -> None:
+    """Release whatever is left of an allocation. It is safe to repeat this."""
+    try:
+        response = await client.allocator.release(build_release_request(allocation))
+        replacement_id = response.replacement_id
+    except Rejected as error:
+        if error.code not in GONE_CODES:
+            raise
+        replacement_id = (await look_up(client, allocation.id)).replacement_id
+    await release_replacements(client, replacement_id)
+
+
+async def release_replacements(client: Client, replacement_id: int) -> None:
+    """Release a replacement and any later ones. An ID of 0 means that there is none."""
+    if replacement_id and (replacement := await look_up(client, replacement_id)).fencing_token:
+        await release_with_replacements(client, replacement)
+
+
+async def look_up(client: Client, allocation_id: int) -> types_pb2.Allocation:
+    """Return an allocation's record. It has only the ID if it is forgotten, or the role may not read."""
+    try:
+        return (await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))).allocation
+    except (Rejected, Forbidden):
+        return types_pb2.Allocation(id=allocation_id)
