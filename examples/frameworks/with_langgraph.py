@@ -7,6 +7,7 @@ import anthropic
 import langsmith
 import openai
 from langchain_anthropic import ChatAnthropic
+from langchain_core.runnables import RunnableLambda
 from langchain_openai import ChatOpenAI
 from langgraph.config import get_config
 from langgraph.graph import START, MessagesState, StateGraph
@@ -41,11 +42,13 @@ def options(sdk, limit):
 
 
 def step(model, instruction):
-    return (
-        (lambda state: [*state["messages"], ("user", instruction)])
-        | model
-        | (lambda reply: {"messages": [reply]})
-    )
+    def call(state):
+        return {"messages": [model.invoke([*state["messages"], ("user", instruction)])]}
+
+    async def call_async(state):
+        return {"messages": [await model.ainvoke([*state["messages"], ("user", instruction)])]}
+
+    return RunnableLambda(call, call_async)
 
 
 writer = ChatOpenAI(model="gpt-4o", **options(openai, "openai"))

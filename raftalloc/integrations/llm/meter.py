@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftalloc import CallOutcome, TokenUsage
+from raftalloc.client.throttle.permit import bind_to_loop
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.llm.admission import Admission
@@ -185,6 +186,7 @@ class Meter:
                 else:
                     admission.on_rejected(error, quote)
             else:
+                bind_to_loop(permit)
                 return self._start(quote, permit, limiter.name)
 
     def admit_blocking(
