@@ -182,4 +182,7 @@ def _estimate_rows(state: State) -> int:
     """Estimate the serialization work in allocation rows; other records count as several."""
     sessions = state.sessions
     others = len(sessions.sessions) + sessions.keys_count() + state.pending_count()
+    for provider in state.throttle.providers.values():
+        others += len(provider.limits) + len(provider.holders)
+    others += len(state.meters.retired)
     return state.live_count() + sessions.outcomes_count() + 4 * (state.node_count() + others)

@@ -9,6 +9,7 @@ from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.codec.snapshot_writer import SnapshotWriter
 from raftalloc.core.model.commands import Tick
 from raftalloc.core.throttle import buckets, copies
+from raftalloc.service.fsm.snapshotter import Pacing, Snapshotter
 from tests.core.support.harness import HOUR, MINUTE, SECOND
 from tests.core.throttle.harness import NAME, ThrottleHarness, caller, rate
 
@@ -82,6 +83,17 @@ def test_reading_and_changing_cost_the_same_for_any_number_of_agents():
         return refill.call_count
 
     assert count_refills(crowd(100)) == count_refills(crowd(300))
+
+
+@pytest.mark.parametrize(("agents", "is_inline"), [(1, True), (30, False)])
+def test_snapshot_of_many_agents_is_left_to_the_background(agents, is_inline):
+    harness = crowd(agents)
+    harness.advance(MINUTE)
+    pace = Pacing(inline_rows_max=50)
+    snapshotter = Snapshotter(mock.Mock(), on_error=mock.Mock(), pace=pace, gate=mock.Mock())
+    on_serialized = mock.Mock()
+    snapshotter.serialize(harness.state, on_serialized)
+    assert on_serialized.called == is_inline
 
 
 def test_snapshot_is_unaffected_while_later_entries_update_the_copies():
