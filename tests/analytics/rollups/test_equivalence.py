@@ -19,6 +19,7 @@ from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Preempting, R
 from raftalloc.core.state.root import State
 from tests.analytics.ledger_checks import assert_reports_match
 from tests.analytics.random_logs import random_log
+from tests.analytics.rollups.history_checks import assert_history_adds_up
 from tests.analytics.rollups.support import fold_log, stretch_log, totals
 from tests.core.support import reservation_walk
 from tests.marks import campaign, slow_after_first
@@ -178,3 +179,11 @@ def test_history_pages_list_every_overlapping_allocation_once(walk):
             for row in found
         ] == sorted(expected, reverse=True)
         assert all(row.node_id == everything[row.allocation_id]["node"] for row in found)
+
+
+@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=2, long=30))))
+def test_history_of_a_random_log_adds_up(seed: int):
+    log = stretch_log(random_log(seed, 80)[0], (0, 3 * HOUR_MS)[seed % 2])
+    fold = fold_log(log, restart_every=(0, 17, 41)[seed % 3])
+    for from_ms, until_ms in periods(log):
+        assert_history_adds_up(log, from_ms, until_ms, fold)

@@ -19,6 +19,7 @@ from raftalloc.client.model.usage import UsageReport
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.codec import entries
 from raftalloc.core.model.accounting.costs import UseReported
+from raftalloc.core.model.cluster.operations import STEP
 from raftalloc.core.model.commands import Entry, MeasureNode, TakeLead, Tick
 from raftalloc.core.model.events import Ended, EventRecord, LeaderTook, Renewed
 from raftalloc.core.model.quantities import AMOUNT_MAX
@@ -26,6 +27,7 @@ from raftalloc.core.model.throttling.throttle_events import CallThrottled, HoldE
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.reports import report_to_proto
+from tests.analytics.rollups.history_checks import assert_history_adds_up, read_pages, sum_periods
 from tests.analytics.rollups.support import (
     NO_LIMITS,
     fold_log,
@@ -365,3 +367,21 @@ def test_usage_of_a_collected_quota_stays_in_its_history():
     cluster.submit(allocate("job", cpu=1, duration_ms=HOUR_MS))
     cluster.advance(DAY_MS)
     assert totals(reader_for(cluster), "allocated", "agent") == {"job": 5 * HOUR_MS}
+
+
+@pytest.mark.parametrize("skipped", ["", STEP], ids=["outage", "clock step"])
+def test_history_leaves_out_time_that_is_not_billed(skipped: str):
+    cluster = Harness(node("n", cpu=1), replicas=None)
+    allocation_id = cluster.submit(allocate(cpu=1, duration_ms=100)).subject
+    cluster.now_ms += 500
+    renewed = Renewed(allocation_id, 0, cluster.now_ms + 9000)
+    append(cluster, LeaderTook("r1", 450, skipped), renewed)
+    assert_history_adds_up(cluster.history, 1, cluster.now_ms + 300, fold_log(cluster.history))
+
+
+@pytest.mark.parametrize("quota", ["red", "blue"])
+def test_history_of_a_tenant_adds_up_after_a_quota_changed_hands(quota: str):
+    reader = reader_for(tenants(), Scope((quota,)))
+    billed = totals(reader, "allocated", "agent_type", "agent", "kind")
+    assert billed
+    assert sum_periods(read_pages(reader, HistoryQuery())) == billed

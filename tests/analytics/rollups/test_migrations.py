@@ -16,6 +16,7 @@ from raftalloc.core.model.commands import Migrate, Resize, SwitchRules
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.analytics.ledger_checks import assert_balanced, assert_reports_match, totals_from_states
+from tests.analytics.rollups.history_checks import assert_history_adds_up
 from tests.analytics.rollups.support import NO_LIMITS, fold_log, to_blocks, totals
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness
@@ -110,3 +111,9 @@ def test_a_released_checkpoint_takes_back_the_amounts_that_it_counted():
         del saved["migrations"]
         fold = Fold(store, NO_LIMITS, pack(saved))
     assert_usage_matches(fold, log, 1)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_history_of_a_migration_adds_up(scenario: str):
+    log = run(scenario)
+    assert_history_adds_up(log, 1, UNTIL_MS, fold_log(log))
