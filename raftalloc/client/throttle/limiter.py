@@ -11,8 +11,8 @@ import time
 from collections.abc import Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from raftalloc.client.handles import wait_log
 from raftalloc.client.model.names import check_name
+from raftalloc.client.rpc import wait_log
 from raftalloc.client.throttle import long_waits
 from raftalloc.client.throttle.bill import Bill, excess, of_cost, of_usage
 from raftalloc.client.throttle.cost import Cost, check_cost

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from raftalloc.api.v1 import throttle_pb2
-from raftalloc.client.handles.wait_log import (
+from raftalloc.client.rpc.wait_log import (
     BLOCKED_LOOP,
     ReportLimit,
     describe_full_pool,

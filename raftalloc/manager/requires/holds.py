@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, ref
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.nesting import enter_block, leave_block
-from raftalloc.client.handles.wait_log import waiting_thread
+from raftalloc.client.rpc.wait_log import waiting_thread
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

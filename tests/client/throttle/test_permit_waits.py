@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftalloc import CallOutcome, RateLimited, Rejected, SyncResourceManager
-from raftalloc.client.handles import wait_log
+from raftalloc.client.rpc import wait_log
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 POD = {"agent_type": "acme", "agent_id": "crawler-7d9f8b6c5-x2k4q"}

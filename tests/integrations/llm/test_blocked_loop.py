@@ -5,7 +5,7 @@ import asyncio
 import openai
 import pytest
 
-from raftalloc.client.handles import wait_log
+from raftalloc.client.rpc import wait_log
 from raftalloc.integrations.llm import rate_limited
 from tests.integrations.llm.support import NO_ROOTS, create
 

@@ -9,9 +9,10 @@ from contextlib import suppress
 import pytest
 
 from raftalloc import Rejected, ResourceRequest, SyncResourceManager
-from raftalloc.client.handles import long_waits, wait_log
+from raftalloc.client.handles import long_waits
 from raftalloc.client.handles.nesting import JOBS_VARIABLE
 from raftalloc.client.handles.pending import withdraw
+from raftalloc.client.rpc import wait_log
 
 POD = "crawler-7d9f8b6c5-x2k4q"
 REQUEST = ResourceRequest(agent_id=POD, resources={"cpu": 1}, wait=60)
