@@ -139,3 +139,4 @@ def _report(reports: int, word: str, number: int) -> None:
 
 if __name__ == "__main__":
     main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])
+    os._exit(0)  # Nothing needs cleaning up, and the release waits for this exit.
