@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.releases import look_up, release_replacements
-from raftalloc.errors import RaftallocError, Rejected
+from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
+from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
@@ -99,8 +100,9 @@ class AllocationTracker:
         self.is_rolling_back = False
         """Whether a failed release continues in the background."""
         self._has_ended = False
-        self.unconfirmed: Rejected | None = None
-        """Set while the lease has not been confirmed for a TTL."""
+        self.unconfirmed: RaftallocError | None = None
+        """Set while the lease has not been confirmed for a TTL, or has ended but may have a replacement."""
+        self._confirmed_at: float | None = None
 
     @property
     def message(self) -> types_pb2.Allocation:
@@ -140,7 +142,9 @@ class AllocationTracker:
             self._cards_by_node[message.node_id] = await self._card_reader.read(message)
 
     def start_renewing(self, leased_at: float | None = None) -> None:
+        """Pass the loop time at which the lease began, if that was before now."""
         allocation_id = self.message.id
+        self._confirmed_at = loop_time() if leased_at is None else leased_at
         self._keep_alive.start(
             self.message,
             on_renewal=self._on_renewal,
@@ -264,7 +268,9 @@ class AllocationTracker:
         old = self.message
         self.message = allocation
         self.previous = None if has_ended else old
-        self.start_renewing()
+        self.unconfirmed = None
+        # A replacement that is found late may be about to expire, but not before the original would.
+        self.start_renewing(self._confirmed_at)
         _log.info(
             "allocation %d was replaced by %d on node %s", old.id, allocation.id, allocation.node_id
         )
@@ -285,33 +291,49 @@ class AllocationTracker:
 
     def _on_renewal(self, message: types_pb2.Allocation) -> None:
         self.unconfirmed = None
+        self._confirmed_at = loop_time()
         self.update(message)
 
     def _on_unconfirmed(self) -> None:
-        self.unconfirmed = Rejected(
+        warning = Rejected(
             LEASE_UNCONFIRMED,
             f"the lease of allocation {self.message.id} has not been confirmed for "
             f"{self.message.lease_ttl_ms / 1000:g} s and may have expired",
             remedy="stop using the resources",
         )
-        _log.warning("%s", self.unconfirmed)
+        _log.warning("%s", warning)
+        self._set_unconfirmed(warning)
+
+    def _set_unconfirmed(self, error: RaftallocError) -> None:
+        self.unconfirmed = error
         self._on_update()
 
     def _on_renewal_failure(self, allocation_id: int, error: RaftallocError) -> None:
         if self.previous is not None and allocation_id == self.previous.id:
             self.previous = None
         elif allocation_id == self.message.id and not self._release_requested:
-            self._spawn(self._confirm_loss(error))
+            self._spawn(self._confirm_loss(allocation_id, error))
 
-    async def _confirm_loss(self, error: RaftallocError) -> None:
+    async def _confirm_loss(self, allocation_id: int, error: RaftallocError) -> None:
         """Check for a migration or rollback before reporting a failed renewal as a loss."""
-        try:
-            await self.refresh(error)
-        except RaftallocError as refresh_error:
-            _log.warning(
-                "could not determine the state of allocation %d: %s", self.message.id, refresh_error
-            )
-            self._on_loss(error)
+        if isinstance(error, Rejected) and error.code == "LEASE_EXPIRED" and self.previous is None:
+            self._set_unconfirmed(error)  # The lookup can take as long as its timeout.
+        outages = self._client._caller.outages
+        failures = 0
+        while self.is_held and self.message.id == allocation_id and not outages.is_client_closed:
+            try:
+                await self.refresh(error)
+            except (Unavailable, OutcomeUnknown):
+                self._set_unconfirmed(error)
+                await long_poll_backoff(failures)
+                failures += 1
+            except RaftallocError as refresh_error:
+                _log.warning(
+                    "could not determine the state of allocation %d: %s",
+                    allocation_id,
+                    refresh_error,
+                )
+                self._report_loss(self.message, error)
 
     def _revert_migration(self) -> None:
         """Return to the previous allocation after its replacement has ended."""

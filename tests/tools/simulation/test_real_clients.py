@@ -18,7 +18,7 @@ from tools.support.releases import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.cpu_bound]
 
-SEEDS_MAX = 30
+SEEDS_MAX = 100
 wait_for_expiry = EarlierRequest.wait_for_expiry
 
 

@@ -14,12 +14,13 @@ if TYPE_CHECKING:
 
     from tools.simulation.real_clients.cluster import Cluster
     from tools.simulation.real_clients.ledger import Ledger
+    from tools.simulation.real_clients.oracle import Block
     from tools.simulation.real_clients.process import ClientProcess, Periods
     from tools.simulation.rng import RandomSource
 
 RECOVERY_SECONDS = 3.0
 """The time after a replica's fault in which the cluster elects a leader, and its clients find it."""
-_LEASE_FRACTIONS = (0.1, 0.3, 0.8, 0.9, 1.1, 1.5)
+_LEASE_FRACTIONS = (0.1, 0.3, 0.8, 0.9, 1.1, 1.5, 2)
 """The lengths of faults. Most bugs need one that lasts about as long as a lease."""
 
 
@@ -39,15 +40,22 @@ class Faults:
         self._lease_seconds = lease_seconds
         self._record = record
 
-    async def disturb_clients(self, processes: Sequence[ClientProcess]) -> None:
+    async def disturb_clients(
+        self, processes: Sequence[ClientProcess], blocks: Sequence[Block]
+    ) -> None:
         while True:
             await self._sleep(0.3)
-            self.disturb(self._rng.choice(processes))
+            holders = [each.process for each in blocks if not each.process.is_dead]
+            self.disturb(
+                self._rng.choice(holders if holders and self._rng.happens(0.7) else processes)
+            )
 
     def disturb(self, process: ClientProcess) -> None:
         if process.loop.is_stopped:
             return
-        kind = self._rng.choice(("kill", "pause", "suspend", "partition", "lossy", "lossy"))
+        kind = self._rng.choice(
+            ("kill", "pause", "suspend", "partition", "partition", "lossy", "lossy")
+        )
         now = self._loop.now
         seconds = math.inf if kind == "kill" else self._draw_seconds()
         self._record(f"client-{kind}", f"{process.name} {seconds:.1f} s")
@@ -100,6 +108,9 @@ class Faults:
                 await self._cluster.submit(renewal, grant.principal)
             else:
                 self._record("migration", subject)
+                owner = ledger.grants[grant.allocation_id].request.owner
+                if owner and self._rng.happens(0.3):
+                    self._loop.call_later(self._rng.uniform(0, 0.03), self.disturb, owner)
                 grace_ms = round(1000 * self._draw_seconds())
                 await self._cluster.submit(Migrate(grant.allocation_id, grace_ms=grace_ms))
 

@@ -9,7 +9,7 @@
 | false-loss | A handle reports a definite loss only of a grant that has ended. |
 | needless-expiry | A holder that can renew keeps its grant. |
 | retry | A key gets another request only after an expiry, and a dead caller's retry is not rejected. |
-| slow-retry | Without a fault, a retry makes its request within two seconds of the expiry. |
+| slow-retry | Without a recent fault, a retry makes its request within two seconds of the expiry. |
 | leak | Nothing is held once all callers have left and their leases have run out. |
 """
 
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from itertools import combinations, pairwise, product
 from typing import TYPE_CHECKING
 
+from raftalloc.client.handles.waiting.deadline import CONGESTED_PAUSE_S_MAX
 from raftalloc.core.model.events import LEASE_EXPIRED
 from tools.simulation.real_clients.process import ALLOCATE_ONLY, Periods
 
@@ -100,7 +101,7 @@ class HolderOracle:
             return
         possible_at = max(earlier[-1].ended_at, block.called_at)
         has_fault = self._fault_seconds(
-            block.process, possible_at - CONTACT_SECONDS, request.made_at
+            block.process, possible_at - CONGESTED_PAUSE_S_MAX, request.made_at
         )
         if request.made_at > possible_at + RETRY_SECONDS and not has_fault:
             self._report("slow-retry", f"{block.process.name} is late to repeat {request.agent_id}")

@@ -90,7 +90,7 @@ class ClientWorld:
         steps = [self._schedule_step(number) for number in range(STEPS)]
         self._start_process(TENANT)
         faults = asyncio.gather(
-            self._faults.disturb_clients(self._processes),
+            self._faults.disturb_clients(self._processes, self._oracle.blocks),
             self._faults.disturb_leaders(self._oracle.outages),
             self._faults.operate(self._ledger),
         )
@@ -174,7 +174,7 @@ class ClientWorld:
                 process
             ]._acquirer._accepts_held_replies = True  # As on a manager's thread.
         record = partial(self._record, self._verdict.counts)
-        work_seconds = self._rng.choice((0.1, 0.6, 1.2, 2)) * self._lease_seconds
+        work_seconds = self._rng.choice((0.1, 0.6, 1.5, 3)) * self._lease_seconds
         try:
             delivery = Delivery(process, step, self._rng, self._oracle, record)
             await delivery.run(self._sessions[process], work_seconds)

@@ -31,7 +31,7 @@ def prefer_releases(
 ) -> list[Placement]:
     """Improve `placements` by narrowing `capacity` step by step, as long as `place` still succeeds."""
     amounts, device_units = total_resources(state, released_rows)
-    columns = sorted({column for each in placements for column in each.suppliers})
+    columns = dict.fromkeys(column for each in placements for column in each.suppliers)
     lacking_columns = []
     for column in columns:
         narrowed = _only_released_amounts(capacity, amounts, column)
