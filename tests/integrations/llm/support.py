@@ -8,14 +8,19 @@ import inspect
 import ssl
 import threading
 import time
+from unittest import mock
 
-from raftalloc import SyncRateLimiter
-from raftalloc.integrations.llm import rate_limited
+import pytest
+
+from raftalloc import RateLimiter, SyncRateLimiter
+from raftalloc.integrations.llm import estimate_tokens, rate_limited
 from tools.support.mock_provider.replies import stream_reply
 from tools.support.mock_provider.server import MockProvider
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 PROMPT = {"model": "mock", "max_tokens": 200, "messages": [{"role": "user", "content": "a b c"}]}
+ESTIMATE = estimate_tokens("/v1/messages", PROMPT)
+AT_ONCE = {"retry-after-ms": "1"}
 # Loading the root certificates would take most of a test's time.
 NO_ROOTS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 CACHED_USAGE = {
@@ -80,6 +85,35 @@ def eventually(read, expected=True):
     while (actual := read()) != expected:
         assert time.perf_counter() < deadline, f"{actual} != {expected}"
         time.sleep(0.05)
+
+
+def recording(kind):
+    limiter = mock.Mock(spec=kind)
+    acquire = mock.AsyncMock if kind is RateLimiter else mock.Mock
+    limiter.acquire = acquire(return_value=mock.MagicMock())
+    limiter.pricing = acquire(return_value=lambda: None)
+    return limiter
+
+
+def settled(limiter, fields=("input", "output", "outcome")):
+    """Return fields of each settlement's arguments, or of the billed usage among them."""
+    calls = [each.kwargs for each in limiter.acquire.return_value.settle.call_args_list]
+    return [
+        tuple(each[field] if field in each else getattr(each["usage"], field) for field in fields)
+        for each in calls
+    ]
+
+
+def money(amount):
+    return pytest.approx(float(amount), abs=1e-6)
+
+
+def expect_cost(team, exact, estimated=0):
+    def read():
+        report = team.cost()
+        return report.total - report.estimated, report.estimated, list(report.unpriced)
+
+    eventually(read, (money(exact), money(estimated), []))
 
 
 def base_url(sdk, url):

@@ -9,7 +9,16 @@ import openai
 import pytest
 
 from raftalloc.integrations.llm import call
-from tests.integrations.llm.support import cached, create, eventually, user, words
+from tests.integrations.llm.support import (
+    AT_ONCE,
+    cached,
+    create,
+    eventually,
+    expect_cost,
+    money,
+    user,
+    words,
+)
 from tools.support.mock_provider.account import PRICES
 from tools.support.mock_provider.replies import error_reply, json_reply, stream_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -17,19 +26,6 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 pytestmark = pytest.mark.slow
 each_sdk = pytest.mark.parametrize("sdk", [openai, anthropic])
 WITH_USAGE = {"stream": True, "stream_options": {"include_usage": True}}
-AT_ONCE = {"retry-after-ms": "1"}
-
-
-def money(amount):
-    return pytest.approx(float(amount), abs=1e-6)
-
-
-def expect_cost(team, exact, estimated=0):
-    def read():
-        report = team.cost()
-        return report.total - report.estimated, report.estimated, list(report.unpriced)
-
-    eventually(read, (money(exact), money(estimated), []))
 
 
 def spent(team):

@@ -7,7 +7,7 @@ from raftalloc import SyncRateLimiter
 from raftalloc.client.client import Client
 from raftalloc.integrations.llm import Tokens, rate_limited
 from raftalloc.integrations.llm.forecast import CAUTIOUS_OUTPUT_TOKENS
-from tests.integrations.llm.test_transport import recording
+from tests.integrations.llm.support import recording
 
 pytestmark = pytest.mark.slow
 RESPONSE = {

@@ -16,9 +16,18 @@ from pydantic_ai.retries import HTTPX2TenacityTransport, RetryConfig
 
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter
 from raftalloc.integrations.llm import rate_limited
-from tests.integrations.llm.support import NO_ROOTS, PROMPT, base_url, create, resolve
-from tests.integrations.llm.test_bill import AT_ONCE, expect_cost
-from tests.integrations.llm.test_transport import ESTIMATE, recording, settled
+from tests.integrations.llm.support import (
+    AT_ONCE,
+    ESTIMATE,
+    NO_ROOTS,
+    PROMPT,
+    base_url,
+    create,
+    expect_cost,
+    recording,
+    resolve,
+    settled,
+)
 from tools.support.mock_provider.replies import error_reply
 
 pytestmark = pytest.mark.slow

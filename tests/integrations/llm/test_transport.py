@@ -14,10 +14,11 @@ import pytest
 from raftalloc import CallOutcome, ErrorScope, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.usage import UsageRange
 from raftalloc.errors import NoLeader
-from raftalloc.integrations.llm import Tokens, admission, call, estimate_tokens, rate_limited
+from raftalloc.integrations.llm import Tokens, admission, call, rate_limited
 from raftalloc.integrations.llm.meter import Meter
 from tests.integrations.llm.support import (
     CACHED_STREAM,
+    ESTIMATE,
     NO_ROOTS,
     PROMPT,
     ScriptedProvider,
@@ -25,7 +26,9 @@ from tests.integrations.llm.support import (
     connect,
     first,
     generate,
+    recording,
     resolve,
+    settled,
     user,
     words,
 )
@@ -35,25 +38,7 @@ from tools.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-ESTIMATE = estimate_tokens("/v1/messages", PROMPT)
 each_sdk = pytest.mark.parametrize("sdk", [openai, anthropic])
-
-
-def recording(kind):
-    limiter = mock.Mock(spec=kind)
-    acquire = mock.AsyncMock if kind is RateLimiter else mock.Mock
-    limiter.acquire = acquire(return_value=mock.Mock())
-    limiter.pricing = acquire(return_value=lambda: None)
-    return limiter
-
-
-def settled(limiter, fields=("input", "output", "outcome")):
-    """Return fields of each settlement's arguments, or of the billed usage among them."""
-    calls = [each.kwargs for each in limiter.acquire.return_value.settle.call_args_list]
-    return [
-        tuple(each[field] if field in each else getattr(each["usage"], field) for field in fields)
-        for each in calls
-    ]
 
 
 @pytest.fixture(autouse=True)
