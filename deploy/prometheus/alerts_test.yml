@@ -134,6 +134,13 @@ tests:
       - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n1"}', values: 1+0x30}
       - {series: 'process_cpu_seconds_total{job="raftalloc-b",instance="n2"}', values: 0+60x30}
       - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n2"}', values: 0+0x30}
+      - {series: 'raftalloc_rpc_seconds_bucket{job="raftalloc-a",instance="n1",method="Allocator/Allocate",le="0.05"}', values: 0+8000x30}
+      - {series: 'raftalloc_rpc_seconds_count{job="raftalloc-a",instance="n1",method="Allocator/Allocate"}', values: 0+10000x30}
+      # As busy as the first, but its calls are quick.
+      - {series: 'process_cpu_seconds_total{job="raftalloc-c",instance="n1"}', values: 0+54x30}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-c",instance="n1"}', values: 1+0x30}
+      - {series: 'raftalloc_rpc_seconds_bucket{job="raftalloc-c",instance="n1",method="Allocator/Allocate",le="0.05"}', values: 0+9800x30}
+      - {series: 'raftalloc_rpc_seconds_count{job="raftalloc-c",instance="n1",method="Allocator/Allocate"}', values: 0+10000x30}
     alert_rule_test:
       - {alertname: RaftallocLeaderNearCapacity, eval_time: 15m, exp_alerts: []}
       - alertname: RaftallocLeaderNearCapacity

@@ -9,6 +9,7 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -282,6 +283,7 @@ def _build_router(
         transport = transports[address] = GrpcTransport(address, tls, token, members)
         if router.outages.has_response and router.outages.has_recent_failure:
             transport.expect_closed_port()
+        transport.on_port_reopened = partial(router.record_reopened_port, address)
         if refresher:
             transport.on_members_lost = refresher.start
         return traced(transport, address)

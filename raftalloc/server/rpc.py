@@ -134,7 +134,6 @@ class Call:
         refusal: Set for a retry that a limit has refused. Only stored outcomes may answer it.
         new_work_refusal: Set for a batch of which only the renewals, releases and retries may proceed.
         sender: The principal whose turn the call takes under load. It is not yet authenticated.
-        peer: The remote address of the connection, or "" for an in-process call.
         started_at: The monotonic time of the call's arrival.
         held_at: When its work ended and its reply began to wait, after which it is neither load nor latency.
         is_timed: Whether this replica can tell the call's latency from a wait.
@@ -161,7 +160,6 @@ class Call:
     refusal: Overloaded | None = None
     new_work_refusal: Overloaded | None = None
     sender: str = ""
-    peer: str = ""
     started_at: float = 0
     held_at: float | None = None
     request: object = field(default=None, repr=False)

@@ -29,13 +29,14 @@ from raftalloc.security.expiry import check_pem_dates, system_time_s
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from raftalloc.security.files import Pem
 
 RELOAD_INTERVAL_S: Final = 1.0
 DNS_RETRY_S: Final = 1.0
 _RESOLUTION_INTERVAL: Final = "grpc.dns_min_time_between_resolutions_ms"
+_CONNECT_TIMEOUT: Final = "grpc.min_reconnect_backoff_ms"
 _LITERAL_ADDRESS: Final = re.compile(r"([\d.]+|\[.+\]):\d+")
 
 CONNECTION_OPTIONS: Final = (
@@ -48,9 +49,9 @@ CONNECTION_OPTIONS: Final = (
     # A killed replica restarts in about a second, so keep the backoff short.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
-    # Despite its name, this is the timeout for connecting, including the TLS handshake. It is below
+    # Despite its name in gRPC, this limits connecting, including the TLS handshake. It is below
     # the attempt timeout, so that a call to an unreachable replica is known not to have been sent.
-    ("grpc.min_reconnect_backoff_ms", 4000),
+    (_CONNECT_TIMEOUT, 4000),
     # A restarted replica may have a new address. By default, a name is resolved only every 30 s.
     # A failing channel resolves again as often as this allows, which must not load DNS or the CPU.
     (_RESOLUTION_INTERVAL, 1000),
@@ -252,6 +253,15 @@ class SecureChannels:
             self._retire(refused)
             self._current = self._renewed = None
 
+    def open_with_timeout(self, seconds: float) -> None:
+        """Replace a channel that has no connection by one that may take `seconds` to connect."""
+        FORK_GUARD.check()
+        if self.is_open():
+            return
+        if self._current is not None:
+            self.drop(self._current)
+        self._current = self._open({_CONNECT_TIMEOUT: round(1000 * seconds)})
+
     def is_open(self) -> bool:
         """Return whether there is a connection, without opening one."""
         return (
@@ -381,9 +391,10 @@ class SecureChannels:
             task.add_done_callback(self._closing.discard)
 
     @FORK_GUARD.opening()
-    def _open(self) -> Channel:
+    def _open(self, overrides: Mapping[str, int] | None = None) -> Channel:
+        options = tuple({**dict(self._options), **(overrides or {})}.items())
         if self._tls is None:
-            raw = grpc.aio.insecure_channel(self._address, options=self._options)
+            raw = grpc.aio.insecure_channel(self._address, options=options)
             pem = None
         else:
             self._files = self._files or _load_credentials(self._tls)
@@ -396,6 +407,6 @@ class SecureChannels:
                 raise ConfigError(
                     f"{self._tls.certificate}: invalid TLS credentials: {error}"
                 ) from error
-            raw = grpc.aio.secure_channel(self._address, credentials, options=self._options)
+            raw = grpc.aio.secure_channel(self._address, credentials, options=options)
         FORK_GUARD.track(raw)
         return Channel(raw, pem, self._close_if_finished)

@@ -46,6 +46,7 @@ from raftalloc.client.rpc.receipts import Receipt, mark_unknown
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
 from raftalloc.client.rpc.status import (
     DELAY,
+    OPEN_TIMED_OUT,
     PING_AFTER,
     READ,
     RULES,
@@ -518,6 +519,8 @@ class Caller:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
+        elif self._router.is_in_surge(address) and _may_be_due_to_load(error):
+            return
         elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
 
@@ -686,6 +689,12 @@ def check_timeout(seconds: float) -> float:
             "timeout", f"{quote(seconds)} is not a positive number of seconds", "e.g. 10.0"
         )
     return float(seconds)
+
+
+def _may_be_due_to_load(error: RaftallocError) -> bool:
+    if isinstance(error, NoLeader):
+        return error.leaderless_for < OUTAGE_S_MIN
+    return isinstance(error, OutcomeUnknown) or OPEN_TIMED_OUT in str(error)
 
 
 def _confirm_outage(state: _RetryState, error: RaftallocError) -> bool:

@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.rpc.closed_port import SURGE_S
+from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.members import Members, is_endpoint
 from raftalloc.client.rpc.outages import Outages
 from raftalloc.client.rpc.status import LEADER
@@ -27,6 +29,11 @@ if TYPE_CHECKING:
 AVOID_S: Final = 0.5
 AVOID_REMOVED_S: Final = 5.0
 """A removed endpoint is still tried now and then, because the cluster may be restored there."""
+RESTART_S_MIN: Final = 2.0
+"""If a port reopens after a longer outage, every client is about to reconnect."""
+STAY_S_MIN: Final = 30.0
+STAY_S_MAX: Final = 90.0
+"""Those clients move to the leader at random times in this range."""
 OTHER_CLUSTER_S: Final = 5.0
 """How long an address is believed to lead to another cluster."""
 ADDRESSES_MAX: Final = 32
@@ -70,6 +77,7 @@ class Router:
         self._other_cluster_until: dict[str, float] = {}
         self._next = 0
         self._stays_until = float("-inf")
+        self._surge_until: dict[str, float] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -173,6 +181,23 @@ class Router:
         """Let the connected replica forward calls for a time, which spares the leader a handshake."""
         self._stays_until = self._now() + seconds
 
+    def record_reopened_port(self, address: str) -> None:
+        """After an outage, keep to the first replica that accepts connections.
+
+        The others are just as busy, so a handshake with them would only add to the load.
+        """
+        if self.outages.duration_s < RESTART_S_MIN or any(map(self.is_in_surge, self._surge_until)):
+            return
+        self._surge_until = {address: self._now() + SURGE_S}
+        self._avoid_until.pop(address, None)
+        if address in self._endpoints:
+            self._next = self._endpoints.index(address)
+        self.stay(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
+
+    def is_in_surge(self, address: str) -> bool:
+        """Return whether a replica is expected to be slow, because its clients are reconnecting."""
+        return self._now() < self._surge_until.get(address, float("-inf"))
+
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed."""
         if leader in self._leaderless:
@@ -196,6 +221,7 @@ class Router:
     def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
+        self._surge_until.pop(address, None)
         avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
         self._avoid_until[address] = self._now() + avoid_s
         if self.leader == address:

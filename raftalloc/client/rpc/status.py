@@ -77,6 +77,7 @@ PING_AFTER: Final = "raftalloc-ping-after"
 
 # gRPC error text which shows that the request never reached the replica.
 DNS_FAILURES: Final = ("dns resolution", "name resolution", "errors resolving")
+OPEN_TIMED_OUT: Final = "failed to connect in time"
 NEVER_SENT: Final = ("failed to connect", "connection refused", *DNS_FAILURES)
 
 # gRPC error text for a message that was rejected unread.

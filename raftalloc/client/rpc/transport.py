@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
-from raftalloc.client.rpc.closed_port import ClosedPort
+from raftalloc.client.rpc.closed_port import SURGE_S, ClosedPort
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import HEALTH_CHECK, Redialer
 from raftalloc.client.rpc.status import (
@@ -149,6 +149,7 @@ class GrpcTransport:
         self._members = members
         self.on_members_lost: Callable[[], None] = lambda: None
         """Called when a stream that announced the members has ended."""
+        self.on_port_reopened: Callable[[], None] = lambda: None
         self._redialer = Redialer(self._channels, lambda: self._may_be_balanced)
         self._closed_port: ClosedPort | None = None
         self._streams: list[CallStream] = []
@@ -295,7 +296,9 @@ class GrpcTransport:
             raise Unavailable(f"{self.address}: connection refused")
         if self._closed and port is not None:
             raise Unavailable("not sent: the client is closed")
-        if port is not None and port.has_refused:
+        if port is not None and port is self._closed_port and port.has_refused:
+            self._channels.open_with_timeout(SURGE_S)
+            self.on_port_reopened()
             self._redialer.record_reopened_port(asyncio.get_running_loop().time())
         self._closed_port = None
 

@@ -252,7 +252,6 @@ class Writer:
                 delay=call.delay_seconds,
                 shed_at=_shed_time(call),
                 is_blocked=call.is_blocked,
-                peer=call.peer,
             )
         self._set_trailers(call, result)
         return result

@@ -218,10 +218,7 @@ class CallStream:
     def _start(self, sent: UnaryCall) -> None:
         caller = self._caller
         call = Call(
-            caller.principal,
-            certificates=caller.certificates,
-            expires_ms=caller.expires_ms,
-            peer=caller.peer,
+            caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
         )
         try:
             rpc = self._parse_envelope(sent, call)

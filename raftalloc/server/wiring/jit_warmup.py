@@ -20,10 +20,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.fastpath import kernel, runner
-from raftalloc.core.fastpath.job_arrays import count_requested
+from raftalloc.core.fastpath import kernel
 from raftalloc.runtime.memory import evict_library_pages
 from raftalloc.service.fsm.kernel_cache import NotCompiled, load_cached
+from raftalloc.service.fsm.kernel_work import count_kernel_work
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -83,10 +83,9 @@ class KernelLoader:
         """Count an entry's batched commands, and get the kernel once there have been enough."""
         if self._is_settled or self._commands >= COMPILE_AFTER_COMMANDS:
             return
-        if runner.is_batch(applied.commands):
-            self._commands += max(len(applied.commands), count_requested(applied.commands))
-            if self._commands >= COMPILE_AFTER_COMMANDS:
-                self._run(self._load_or_compile)
+        self._commands += count_kernel_work(applied.commands)
+        if self._commands >= COMPILE_AFTER_COMMANDS:
+            self._run(self._load_or_compile)
 
     async def wait(self, clock: Clock, seconds: float = WAIT_SECONDS) -> None:
         """Wait for a load that is under way.

@@ -22,7 +22,6 @@ from raftalloc.core.codec.entries import (
     next_chain,
 )
 from raftalloc.core.encoding.results import SETTLED, EventColumns, OutcomeColumns, Outcomes
-from raftalloc.core.fastpath import runner
 from raftalloc.core.fastpath.job_arrays import count_requested
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.model.events import Ended, EntrySkipped, EventRecord
@@ -30,6 +29,7 @@ from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import NewerRules
 from raftalloc.errors import DataDirectoryError
 from raftalloc.service.fsm.kernel_cache import load_cached
+from raftalloc.service.fsm.kernel_work import count_kernel_work
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -114,7 +114,7 @@ class Replayer:
         size = max(len(commands), count_requested(commands))
         batch_size = 0
         if entry is not None and self._redecide:
-            batch_size = size if runner.is_batch(commands) else _count_bulk_ends(block)
+            batch_size = count_kernel_work(commands) or _count_bulk_ends(block)
         if entry is not None and batch_size and self._try_load_kernel(batch_size):
             self.cost.add(_decide_and_compare(self.state, entry, block))
         else:
@@ -142,10 +142,9 @@ def has_many_batches(entries: Iterable[bytes]) -> bool:
             commands = decode_entry(data).envelopes
         except ValueError:
             continue  # A skipped entry, or one written by another version.
-        if runner.is_batch(commands):
-            batched += max(len(commands), count_requested(commands))
-            if batched > KERNEL_LOAD_COMMANDS:
-                return True
+        batched += count_kernel_work(commands)
+        if batched > KERNEL_LOAD_COMMANDS:
+            return True
     return False
 
 

@@ -63,7 +63,7 @@ def test_cancelling_withdraws_and_releases_the_batch(embedded, run):
 
 @pytest.mark.parametrize("largest_first", [False, True])
 def test_cancelling_waits_for_the_slowest_rollback(embedded, run, monkeypatch, largest_first):
-    withdraw = rollback.withdraw_own
+    withdraw = rollback.withdraw
 
     async def withdraw_slowly(*arguments):
         await asyncio.sleep(next(delays))
@@ -71,7 +71,7 @@ def test_cancelling_waits_for_the_slowest_rollback(embedded, run, monkeypatch, l
 
     delays = iter([0, 0.1])
     monkeypatch.setattr("raftalloc.client.handles.acquire.CANCEL_GRACE_S", 5)
-    monkeypatch.setattr(rollback, "withdraw_own", withdraw_slowly)
+    monkeypatch.setattr(rollback, "withdraw", withdraw_slowly)
 
     async def scenario():
         async with embedded() as manager:

@@ -568,17 +568,6 @@ def test_node_registers_over_the_stream(serve):
     serve(scenario)
 
 
-def test_call_has_the_peer_of_its_stream(serve):
-    async def scenario(served):
-        call = await served.start_held(await served.connect())
-        (held,) = served.held
-        served.release.set()
-        await call
-        assert held.peer.startswith("ipv4:127.0.0.1:")
-
-    serve(scenario)
-
-
 def test_older_server_without_the_stream_gets_unary_calls(serve, monkeypatch):
     monkeypatch.setattr(client_side, "PATH", "/raftalloc.api.v1.Calls/Unknown")
 

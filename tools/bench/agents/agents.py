@@ -1,10 +1,12 @@
 """Replica load from separate agents, each with its own TLS connection.
 
 `workload` defines the modes. `--case` selects cases, and `--quick` runs a tenth of the agents.
+`herd` restarts three replicas under 1,000 holders, and `slow_herd` does so on half of their core.
 """
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from typing import Final
 
@@ -30,7 +32,11 @@ STEADY: Final = {
     "managers_100": Load("work", 100),
     "budgets_100": Load("work", 100, has_budgets=True),
 }
-OUTAGES: Final = {"herd": Load("hold", 1_000), "processes": Load("work", 100)}
+OUTAGES: Final = {
+    "herd": Load("hold", 1_000),
+    "slow_herd": Load("hold", 1_000),
+    "processes": Load("work", 100),
+}
 CASES: Final = STEADY | OUTAGES
 
 
@@ -42,12 +48,15 @@ async def measure(context: Context) -> None:
             if case == "etcd" and not etcd.on_path():
                 context.log("etcd is skipped: it is not on PATH")
                 continue
+            if case == "slow_herd" and os.geteuid():
+                context.log("slow_herd is skipped: halving a core needs root")
+                continue
             if context.quick:
                 load = replace(load, agents=load.agents // 10, nodes=load.nodes // 10)
             context.log(f"{case}: {load.agents} agents")
             directory = context.directory / f"{NAME}-{case}-{run}"
             if case in OUTAGES:
-                results = await outages.measure(directory, load)
+                results = await outages.measure(directory, load, halves_core=case == "slow_herd")
             else:
                 seconds = QUICK_SECONDS if context.quick else SECONDS
                 results = await steady.measure(directory, load, seconds)

@@ -17,6 +17,7 @@ from pathlib import Path
 from random import Random  # noqa: TID251 - seeded
 from typing import Any, Final, Self
 
+import grpc
 import uvloop
 
 from raftalloc.manager import backend
@@ -75,7 +76,7 @@ class Generators:
             await child.call("start", mode=mode, names=names, seconds=seconds)
         await asyncio.sleep(seconds)
 
-    async def collect(self) -> Tally:
+    async def collect(self, *, allows_errors: bool = False) -> Tally:
         """Return what the agents have done since the previous call, and fail on any error."""
         total = Tally()
         for child in self.children:
@@ -84,19 +85,32 @@ class Generators:
             total.queued_grants += part.queued_grants
             total.lost_tasks += part.lost_tasks
             total.connections += part.connections
+            total.channels += part.channels
+            total.renewed_at |= part.renewed_at
             total.grant_seconds += part.grant_seconds
             for priority, seconds in part.call_seconds.items():
                 total.call_seconds.setdefault(priority, []).extend(seconds)
             total.errors.update(part.errors)
         self.calls += total.calls
-        assert not total.errors, f"agents failed: {total.errors.most_common(3)}"
+        assert allows_errors or not total.errors, f"agents failed: {total.errors.most_common(3)}"
         return total
+
+
+def _count_channels(tally: Tally) -> None:
+    open_channel = grpc.aio.secure_channel
+
+    def counting(*arguments: Any, **options: Any) -> Any:
+        tally.channels += 1
+        return open_channel(*arguments, **options)
+
+    grpc.aio.secure_channel = counting
 
 
 async def main(target: str) -> None:
     """Serve commands until stdin closes."""
     merge_grpc_wakeups(asyncio.get_running_loop())
     tally, tasks = Tally(), list[asyncio.Task[None]]()
+    _count_channels(tally)
 
     async def run_agent(mode: str, name: str, seconds: float) -> None:
         await asyncio.sleep(Random(name).uniform(0, seconds))
@@ -114,7 +128,8 @@ async def main(target: str) -> None:
             busy.START.begin(**arguments)
             return None
         result = {field.name: getattr(tally, field.name) for field in fields(tally)}
-        tally.calls = tally.queued_grants = 0
+        tally.calls = tally.queued_grants = tally.channels = 0
+        tally.renewed_at = {}
         tally.grant_seconds = []
         tally.call_seconds = {}
         return result

@@ -26,11 +26,15 @@ class Tally:
     queued_grants: int = 0
     lost_tasks: int = 0
     """Requests and allocations of the busy workload that expired. Counted from the start."""
+    channels: int = 0
+    """The gRPC channels that managers have opened, each of which starts a handshake."""
     connections: int = 0
     """Counted from the start, like `errors`."""
     grant_seconds: list[float] = field(default_factory=list)
     call_seconds: dict[str, list[float]] = field(default_factory=dict)
     """The latencies of the busy workload's `Allocate` calls with their retries, by priority."""
+    renewed_at: dict[str, list[float]] = field(default_factory=dict)
+    """When each holder saw its lease renewed, by `time.perf_counter`, which all processes share."""
     errors: Counter[str] = field(default_factory=Counter)
 
 
@@ -40,8 +44,16 @@ async def hold(manager: ResourceManager, name: str, tally: Tally) -> None:
     async with manager.acquire(cpu=1, agent_id=name, wait=WAIT_SECONDS) as allocation:
         tally.grant_seconds.append(time.perf_counter() - started)
         # Not a `wait_` method, which would check the connection more often than an idle holder does.
-        while allocation.lost is None:  # noqa: ASYNC110
-            await asyncio.sleep(CALL_SECONDS)
+        is_lost = asyncio.Event()
+
+        def on_change() -> None:
+            if allocation.lost is None:
+                tally.renewed_at.setdefault(name, []).append(time.perf_counter())
+            else:
+                is_lost.set()
+
+        allocation._listen(on_change)
+        await is_lost.wait()
         tally.errors["lost lease"] += 1
 
 

@@ -76,7 +76,7 @@ SURGES: Final = (1_000, 2_000)
 MANAGER_CASES: Final = ("steady", "queue", "shedding", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
 CASES: Final = (*MANAGER_CASES, "bystanders", *LOADS, "callers", "holders", *SIMULATED_CASES)
-_WITHOUT_BASELINE: Final = ("steady", "paced", "overload", "maintenance")
+_WITHOUT_BASELINE: Final = ("paced", "overload", "maintenance")
 _PACED_STAGES: Final = (
     "paced",
     "steady_paced",
@@ -270,9 +270,14 @@ def _compare_with_targets(figures: Figures) -> None:
         ("one caller's latency", "callers_single_p50", "at most 1.05"),
         ("rate of 64 callers", "callers_concurrent", "at least 0.95"),
         ("peak rate, free capacity", "free_grants", "at least 0.95"),
+        ("peak rate of 500 managers", "steady_grants", "at least 0.9"),
         ("CRITICAL latency at the peak rate", "free_critical_p50", "at most 1.05"),
         *(
-            (f"leader's CPU beside {queue}", f"beside_{queue}_cpu", "at most 0.85")
+            (
+                f"median latency beside {queue}",
+                f"beside_{queue}_p50",
+                "at most 0.4" if queue == bystanders.NO_QUEUE else "at most 0.7",
+            )
             for queue in bystanders.QUEUES
         ),
         *(
