@@ -16,6 +16,7 @@ from raftalloc.core.model.required_rules import (
 )
 from raftalloc.core.model.rules import RULES
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.throttling.throttle import SetRateLimit
 from tests.compat import surface
 from tests.core.support.commands import allocate
 from tools.support.releases import RULES_VERSIONS
@@ -70,7 +71,11 @@ def test_released_commands_need_no_newer_rules(source, version):
     entry = decode_entry(b64decode(surface.load(source)["commands"]))
     # A version that adds no command or field, such as 7, is required by none.
     last_change = min(each for each in SCHEMAS if SCHEMAS[each] == SCHEMAS[version])
-    assert max(required_rules(each.command) for each in entry.envelopes) == last_change
+    commands = [each.command for each in entry.envelopes]
+    if source == "0.9.0/records":  # Its examples lack the one field that it added.
+        limit = next(each for each in commands if isinstance(each, SetRateLimit))
+        commands.append(replace(limit, spec=replace(limit.spec, nested=True)))
+    assert max(map(required_rules, commands)) == last_change
 
 
 def test_nested_field_raises_the_required_version():
