@@ -29,7 +29,7 @@ STATE = (
     "$RUN grep -hE '^(Sig(Blk|Ign)|Umask|Cpus_allowed:|Max )' /proc/self/status /proc/self/limits"
 )
 COMMANDS = {
-    "helpers": "$RUN bash -c 'exec > >(tee log); seq 9999 | tee >(sleep .3; sort -r > sorted) | wc -l' | cat",
+    "helpers": "$RUN bash -c 'exec > >(tee log); seq 9999 | tee >(sleep .3; sort -r > sorted) | wc -l' |& cat",
     "no locale": ENVIRONMENT,
     "changed state": f"umask 27; ulimit -Sn 200; env --ignore-signal=HUP,INT,CHLD --block-signal=USR1 {STATE}",
     "descriptors": "$RUN ls /proc/self/fd 7>seven",
