@@ -6,6 +6,14 @@ reserved ones. When its notice is due, the LOW work gets that notice instead (`l
 Such a *substitute* also takes over the imposed end. So the reservation is never overbooked, and the usual
 review spares a substitute that is no longer needed.
 
+For each allocation that should stay, the search has three steps:
+
+1. Find its first *shortage*: a resource that a reservation would lack if it stayed.
+2. Take the lowest *group* that holds this resource: one allocation, or a gang that must end together.
+   Repeat both steps until nothing is short. If the groups run out, take none.
+3. Spare the groups that later ones made unnecessary. If 8 connections are short, and a job with 2 is taken
+   before one with 8, the first job stays.
+
 The minimum run time does not protect work that started after the allocation that it would save. It took
 capacity that could have lifted the imposed end, and a stream of short jobs always has a young one.
 """
@@ -84,7 +92,12 @@ class Substitutes:
         request = build_replacement_request(state, row)
         if request.terms.non_preempting:
             return []
-        granted_ms = state.allocations.get(row, "granted_ms")
+        groups = self._take_until_covered(row, request, until_ms)
+        return self._spare_unneeded(row, until_ms, groups)
+
+    def _take_until_covered(self, row: int, request: Queued, until_ms: int) -> list[list[int]]:
+        """Take groups until an allocation has no shortage. If that fails, take none."""
+        granted_ms = self._state.allocations.get(row, "granted_ms")
         candidates = cache(lambda shortage: self._candidates(request, granted_ms, shortage))
         groups: list[list[int]] = []
         while shortage := self._trial.shortage(row, until_ms):
@@ -94,7 +107,7 @@ class Substitutes:
                 return []
             self._take(group, shortage.limit)
             groups.append(group)
-        return self._spare_unneeded(row, until_ms, groups)
+        return groups
 
     def _spare_unneeded(self, row: int, until_ms: int, groups: list[list[int]]) -> list[int]:
         """Spare the groups that later ones made unnecessary, highest first. Return the others' rows."""
@@ -119,13 +132,18 @@ class Substitutes:
             if row in self.limits:
                 continue
             group = self._ending_with(row, shortage.limit)
-            if not all(self._is_certain_to_end(each, shortage.limit) for each in group):
-                continue
-            if self._is_too_young(group, granted_ms).any():
-                continue
-            running = [each for each in group if not self._is_notified[each]]
-            if not running or self._may_preempt(request, running, shortage):
+            if self._may_take(group, request, granted_ms, shortage):
                 yield group
+
+    def _may_take(
+        self, group: list[int], request: Queued, granted_ms: int, shortage: LimitingSlot
+    ) -> bool:
+        if not all(self._is_certain_to_end(each, shortage.limit) for each in group):
+            return False
+        if self._is_too_young(group, granted_ms).any():
+            return False
+        new_victims = [each for each in group if not self._is_notified[each]]
+        return not new_victims or self._may_preempt(request, new_victims, shortage)
 
     def _is_too_young(self, rows: Column | list[int], granted_ms: int) -> Mask:
         """Select the rows that the minimum run time protects from work that was granted at a time."""
@@ -134,6 +152,18 @@ class Substitutes:
 
     def _find_holders(self, shortage: LimitingSlot) -> tuple[Column, Column]:
         """Return the eligible rows that would still hold what is short, in order, and their grades."""
+        state = self._state
+        rows = self._rows_holding(shortage)
+        work.spend(50 + len(rows) // 4)
+        rows = self._outlasting(rows[self._is_eligible[rows]], shortage.limit)
+        rows = eligibility.in_victim_order(state, rows)
+        grades = eligibility.grades(state, rows)
+        is_young = ~eligibility.is_old_enough(state, rows)
+        order = np.lexsort((is_young, grades, ~self._is_notified[rows]))  # By the last key first.
+        return rows[order], grades[order]
+
+    def _rows_holding(self, shortage: LimitingSlot) -> Column:
+        """Return the allocations that hold the short resource, on its supplier or under its quota."""
         state = self._state
         if state.reservations.by_id[shortage.limit.reservation_id].event.maintenance:
             rows = np.zeros(0, np.int64)
@@ -147,13 +177,7 @@ class Substitutes:
             owners = work.counted(np.unique(quotas).tolist(), 2)
             inside = [each for each in owners if state.quotas.in_subtree(each, shortage.quota)]
             rows = rows[np.isin(quotas, inside)]
-        work.spend(50 + len(rows) // 4)
-        rows = self._outlasting(rows[self._is_eligible[rows]], shortage.limit)
-        rows = eligibility.in_victim_order(state, rows)
-        grades = eligibility.grades(state, rows)
-        is_young = ~eligibility.is_old_enough(state, rows)
-        order = np.lexsort((is_young, grades, ~self._is_notified[rows]))  # By the last key first.
-        return rows[order], grades[order]
+        return rows
 
     def _outlasting(self, rows: Column, limit: Limit) -> Column:
         ends = release_times(self._state, rows, victims=False)

@@ -1,8 +1,14 @@
 """Name the pending requests that would take what a suggested change provides.
 
-A rival needs a node, provider or quota that the request needs and that cannot serve everybody. One
-that is later in the queue counts only if it can overtake. Doubtful cases count, so that the change
-admits the request once its rivals are gone.
+For example, request 7 waits for 4 cores, and the advice is to free 4 on a node. Requests 5 and 9 also wait for
+cores, and request 6 waits for an API. The search has three steps:
+
+1. *Which requests compete?* Those that need a node, provider or quota that request 7 needs, and that cannot
+   serve them all: 5 and 9.
+2. *Which are ahead?* Request 5, in the present queue order.
+3. *Which others could overtake?* Request 9, if the release lowers its team's share below that of request 7.
+
+Doubtful cases count, so that the change admits the request once its rivals are gone.
 """
 
 from __future__ import annotations
@@ -55,6 +61,11 @@ COMPARED_MAX: Final = 64
 WAITS: Final = "migrations and reservations"
 """The subject of an `AHEAD` change that counts these, and not requests."""
 
+RequestMask = Mask
+"""One value for each pending request, in the order of `state.queue.columns`."""
+BucketMask = Mask
+"""One value for each queue bucket, in the order of `_RivalSearch._slots`."""
+
 
 def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSets:
     """Extend the changes for a pending or hypothetical request by `AHEAD` and `OVERTAKING`."""
@@ -67,7 +78,7 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
     _, option, demand = next(each for each in options if each[0] == number)
     found = []
     if state.queue.requests and isinstance(demand, Demand):
-        rivals = _Contest(state, option, demand, changes).find_rivals()
+        rivals = _RivalSearch(state, option, demand, changes).find_rivals()
         found = [
             Change(what, "", "", len(ids), number, request_ids=tuple(ids[:LISTED_MAX].tolist()))
             for what, ids in zip((AHEAD, OVERTAKING), rivals, strict=True)
@@ -87,8 +98,8 @@ def name_rivals(request_ids: Sequence[int], count: int) -> str:
     return f" (ID {', '.join(map(str, named))}{rest})" if named else ""
 
 
-class _Contest:
-    """One request against the queue. Masks are over the buckets in `_slots`."""
+class _RivalSearch:
+    """One request against the queue."""
 
     def __init__(
         self, state: State, queued: Queued, demand: Demand, changes: tuple[Change, ...]
@@ -99,6 +110,7 @@ class _Contest:
         self._changes = changes
         self._fleet_changes = [each for each in changes if each.what in records.FLEET_CHANGES]
         self._members = feasibility.required_members(state, queued)
+        self._request_ids = state.queue.columns.fields().request_id
         self._buckets = buckets = state.queue.buckets
         self._slots = np.flatnonzero(buckets.all_slots())
         work.spend(200 + len(self._slots) + len(state.queue.requests) // 10)
@@ -123,60 +135,85 @@ class _Contest:
 
     def find_rivals(self) -> tuple[Column, Column]:
         """Return the sorted IDs of the rivals ahead, and of those that could overtake."""
-        state = self._state
-        request_id = self._queued.request_id
-        ids = state.queue.columns.fields().request_id
-        on_quotas = self._shares_quota()
-        is_rival = self._by_request(on_quotas) & (ids != request_id)
-        on_providers = self._shares_providers()
-        others = self._by_request(on_providers | self._shares_nodes(among=~on_providers))
-        others &= ~is_rival & (ids != request_id)
-        if others.any():
-            others &= ~self._by_request(self._waits_for_own_quota(self._by_bucket(others)))
-        # Planning starts is slow on a large fleet, so do it only if it can add a rival.
-        if others.any() and (
-            self._fleet_changes
-            or depends_on_plans(state, self._queued, self._demand, self._changes, ids[is_rival])
-        ):
-            is_rival |= others
+        ids = self._request_ids
+        quota_buckets = self._shares_quota()
+        rival_requests = self._competing_requests(quota_buckets)
         is_resubmitted = any(each.what in records.REQUEST_CHANGES for each in self._changes)
-        if is_resubmitted or request_id not in state.queue.requests:
-            return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
-        is_ahead = listing.ahead_of(state, request_id)
-        is_ahead |= np.isin(ids, list(state.planned_starts.claims))
-        staying = self._by_bucket(is_ahead & ~is_rival)
-        overtakes = self._gains_rank(leaving=is_rival & is_ahead, staying=staying)
-        later = overtakes & self._by_bucket(is_rival & ~is_ahead)
-        overtakes &= ~self._stays_behind(later, ahead=staying)
-        frees_plans = (
-            state.planned_starts.by_id
-            and (is_rival & (is_ahead | self._by_request(overtakes))).any()
+        if is_resubmitted or self._queued.request_id not in self._state.queue.requests:
+            return np.sort(ids[rival_requests]), ids[
+                :0
+            ]  # Any of them can start before it is submitted.
+        earlier_requests = self._requests_ahead()
+        overtaking_buckets = self._overtaking_buckets(
+            rival_requests, earlier_requests, quota_buckets
         )
-        if frees_plans or self._takes_several_steps():
-            overtakes |= ~self._needs_as_much(on_quotas)
-        if staying.any():
-            overtakes |= self._backfills_first()
-        is_later = ~is_ahead & self._by_request(overtakes)
-        return np.sort(ids[is_rival & is_ahead]), np.sort(ids[is_rival & is_later])
+        overtaking_requests = ~earlier_requests & self._requests_in(overtaking_buckets)
+        return np.sort(ids[rival_requests & earlier_requests]), np.sort(
+            ids[rival_requests & overtaking_requests]
+        )
 
-    def _by_request(self, mask: Mask) -> Mask:
+    def _competing_requests(self, quota_buckets: BucketMask) -> RequestMask:
+        """Select the requests under a scarce quota, and those that may take a needed node or provider."""
+        other_requests: RequestMask = self._request_ids != self._queued.request_id
+        quota_requests = other_requests & self._requests_in(quota_buckets)
+        provider_buckets = self._shares_providers()
+        supplier_buckets = provider_buckets | self._shares_nodes(among=~provider_buckets)
+        supplier_requests = other_requests & ~quota_requests & self._requests_in(supplier_buckets)
+        if supplier_requests.any():
+            blocked_buckets = self._waits_for_own_quota(self._buckets_of(supplier_requests))
+            supplier_requests &= ~self._requests_in(blocked_buckets)
+        # Planning starts is slow on a large fleet, so do it only if it can add a rival.
+        if supplier_requests.any() and self._depends_on_suppliers(quota_requests):
+            return quota_requests | supplier_requests
+        return quota_requests
+
+    def _depends_on_suppliers(self, quota_requests: RequestMask) -> bool:
+        if self._fleet_changes:
+            return True
+        leaving_ids = self._request_ids[quota_requests]
+        return depends_on_plans(self._state, self._queued, self._demand, self._changes, leaving_ids)
+
+    def _requests_ahead(self) -> RequestMask:
+        """Select the requests that are earlier in the queue order, and the preemptors with a claim."""
+        claiming_requests = np.isin(self._request_ids, list(self._state.planned_starts.claims))
+        return listing.ahead_of(self._state, self._queued.request_id) | claiming_requests
+
+    def _overtaking_buckets(
+        self, rival_requests: RequestMask, earlier_requests: RequestMask, quota_buckets: BucketMask
+    ) -> BucketMask:
+        """Select the buckets that may start first by a better rank, a smaller size or a shorter duration."""
+        staying_buckets = self._buckets_of(earlier_requests & ~rival_requests)
+        passing_buckets = self._gains_rank(
+            leaving=rival_requests & earlier_requests, staying=staying_buckets
+        )
+        later_buckets = passing_buckets & self._buckets_of(rival_requests & ~earlier_requests)
+        passing_buckets &= ~self._stays_behind(later_buckets, ahead=staying_buckets)
+        named_requests = rival_requests & (earlier_requests | self._requests_in(passing_buckets))
+        frees_plans = self._state.planned_starts.by_id and named_requests.any()
+        if frees_plans or self._takes_several_steps():
+            passing_buckets |= ~self._needs_as_much(quota_buckets)
+        if staying_buckets.any():
+            passing_buckets |= self._backfills_first()
+        return passing_buckets
+
+    def _requests_in(self, buckets: BucketMask) -> RequestMask:
         by_slot = np.zeros(len(self._buckets.status), np.bool_)
-        by_slot[self._slots] = mask
+        by_slot[self._slots] = buckets
         return by_slot[self._state.queue.columns.fields().slot]
 
-    def _by_bucket(self, mask: Mask) -> Mask:
-        return np.isin(self._slots, self._state.queue.columns.fields().slot[mask])
+    def _buckets_of(self, requests: RequestMask) -> BucketMask:
+        return np.isin(self._slots, self._state.queue.columns.fields().slot[requests])
 
     def _head(self, position: int) -> Queued:
         return self._state.queue.requests[self._buckets.head.item(self._slots[position])].queued
 
-    def _needs_any(self, columns: list[int]) -> Mask:
+    def _needs_any(self, columns: list[int]) -> BucketMask:
         found = self._is_opaque & bool(columns)
         for column in columns:
             found |= self._needs[column] > 0
         return found
 
-    def _under_quotas(self, rows: list[int]) -> Mask:
+    def _under_quotas(self, rows: list[int]) -> BucketMask:
         quotas = self._state.quotas
         wanted = dict.fromkeys(rows)
         numbers, inverse = np.unique(self._buckets.agent_type[self._slots], return_inverse=True)
@@ -186,7 +223,7 @@ class _Contest:
 
     # Shared resources
 
-    def _shares_quota(self) -> Mask:
+    def _shares_quota(self) -> BucketMask:
         """Select the buckets under a rule that could not admit the whole queue."""
         state = self._state
         queued = self._queued
@@ -208,7 +245,7 @@ class _Contest:
                 found |= shares
         return found
 
-    def _waits_for_own_quota(self, among: Mask) -> Mask:
+    def _waits_for_own_quota(self, among: BucketMask) -> BucketMask:
         """Select the buckets that a quota keeps from using the change."""
         state = self._state
         found = np.zeros(len(self._slots), np.bool_)
@@ -236,7 +273,7 @@ class _Contest:
                 )
         return free
 
-    def _shares_providers(self) -> Mask:
+    def _shares_providers(self) -> BucketMask:
         state = self._state
         free = self._unbooked
         scarce = [
@@ -256,7 +293,7 @@ class _Contest:
                 found &= ~is_family
         return found
 
-    def _families(self, among: Mask) -> Iterator[tuple[Queued, Mask]]:
+    def _families(self, among: BucketMask) -> Iterator[tuple[Queued, BucketMask]]:
         """Group buckets by agent type, kinds and choice of suppliers. Yield a request of each group."""
         types = self._buckets.agent_type[self._slots]
         families = self._buckets.shape[self._slots] * (types.max(initial=0) + 1) + types
@@ -266,7 +303,7 @@ class _Contest:
         for position in work.counted(positions[first][:FAMILIES_MAX].tolist(), 50):
             yield self._head(position), among & (families == families[position])
 
-    def _count_startable(self, among: Mask) -> int:
+    def _count_startable(self, among: BucketMask) -> int:
         """Bound the members of some buckets that their providers and quotas may admit."""
         state = self._state
         requests = state.queue.requests
@@ -289,7 +326,7 @@ class _Contest:
             members -= max(waiting - most, 0)
         return members
 
-    def _shares_nodes(self, among: Mask) -> Mask:
+    def _shares_nodes(self, among: BucketMask) -> BucketMask:
         state = self._state
         fleet = self._state.fleet
         demand = self._demand
@@ -335,7 +372,7 @@ class _Contest:
             is_ended |= unbooked < state.fleet.matrix.free[:, column].clip(max=amount)
         return bool(nodes.any() and is_ended[nodes].all())
 
-    def _has_room_for_all(self, nodes: Mask, others: Mask) -> bool:
+    def _has_room_for_all(self, nodes: Mask, others: BucketMask) -> bool:
         """Return whether the request fits, wherever the members of the buckets `others` are placed."""
         demand = self._demand
         if self._members > 1:
@@ -376,15 +413,15 @@ class _Contest:
                 return True
         return False
 
-    def _needs_as_much(self, on_quotas: Mask) -> Mask:
+    def _needs_as_much(self, quota_buckets: BucketMask) -> BucketMask:
         """Select the buckets that cannot use the change any sooner than the request can.
 
-        Those `on_quotas` may also take the request's quota while they run on another supplier.
+        Those `quota_buckets` may also take the request's quota while they run on another supplier.
         """
         state = self._state
         buckets = self._buckets
         own = state.queue.requests[self._queued.request_id].slot
-        found: Mask = ~self._is_opaque
+        found: BucketMask = ~self._is_opaque
         if state.reservations.any_upcoming() or state.has_plans or state.has_budgets:
             longest = self._queued.duration_ms or np.iinfo(np.int64).max
             found &= buckets.shortest_ms[self._slots] >= longest
@@ -393,19 +430,19 @@ class _Contest:
         is_same_family = buckets.family[self._slots] == buckets.family[own]
         if self._members > 1 or not is_one_supplier or self._demand.provider_parts:
             found &= is_same_family
-        found &= is_same_family | ~on_quotas
+        found &= is_same_family | ~quota_buckets
         for column, amount in self._demand.parts:
             found &= self._needs[column] >= amount
         return found
 
-    def _backfills_first(self) -> Mask:
+    def _backfills_first(self) -> BucketMask:
         """Select the buckets with shorter work, which takes the request's turn behind another's plan."""
         buckets = self._buckets
         is_shorter = buckets.shortest_ms[self._slots] < self._queued.duration_ms
-        found: Mask = is_shorter & (buckets.priority[self._slots] >= self._queued.priority)
+        found: BucketMask = is_shorter & (buckets.priority[self._slots] >= self._queued.priority)
         return found & (self._state.queue.settings.order != FIFO)
 
-    def _gains_rank(self, leaving: Mask, staying: Mask) -> Mask:
+    def _gains_rank(self, leaving: RequestMask, staying: BucketMask) -> BucketMask:
         """Select the buckets whose fair share may fall below the request's.
 
         The requests `leaving` go, and the buckets `staying` remain ahead of it.
@@ -417,7 +454,7 @@ class _Contest:
             return np.zeros(len(self._slots), np.bool_)
         own = state.queue.requests[self._queued.request_id].slot
         classes = slot_classes(state)
-        is_same_class: Mask = (classes == classes[own])[self._slots]
+        is_same_class: BucketMask = (classes == classes[own])[self._slots]
         reordered = is_same_class & reranking.may_reorder(
             state, self._queued, self._slots, self._changes
         )
@@ -440,7 +477,7 @@ class _Contest:
                 teams += [each for each in quotas.chain(row) if each == row or each not in top]
         return (peers & self._under_quotas(teams)) | reordered
 
-    def _stays_behind(self, among: Mask, ahead: Mask) -> Mask:
+    def _stays_behind(self, among: BucketMask, ahead: BucketMask) -> BucketMask:
         """Select the buckets whose share certainly exceeds the request's after a single release."""
         state = self._state
         queued = self._queued
@@ -458,7 +495,7 @@ class _Contest:
             found[position] = lead.is_kept_over(self._head(position))
         return found
 
-    def _left_uncontested(self, leaving: Mask) -> list[int]:
+    def _left_uncontested(self, leaving: RequestMask) -> list[int]:
         """Return the sole holders of the kinds that `leaving` wait for. An uncontested kind costs no share."""
         state = self._state
         quotas = state.quotas
