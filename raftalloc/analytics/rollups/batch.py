@@ -72,6 +72,8 @@ class BatchDecoder:
         return _join(self._packed(field), self._counts)
 
     def strings(self, field: str) -> Array:
+        if self._defaults[self._positions[field]] == "":  # A block may omit an optional field.
+            return self.nested(field)
         return self._encode(self.numbers(field), self._counts)
 
     def nested(self, field: str) -> Array:
