@@ -11,15 +11,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {
-    "0.1.0": "5423865",
-    "0.2.0": "3f2352fa",
-    "0.3.0": "7b53df51",
-    "0.4.0": "edde2313",
-    "0.5.0": "3016cb5d",
-    "0.6.0": "ee12ab12",
-    "0.7.0": "618da405",
-    "0.8.0": "d0188290",
-    "0.9.0": "5d268dd9",
+    "0.1.0": "5423865e5ac6efea6a60f6583f3e4755deb4a210",
+    "0.2.0": "3f2352fa12a0a4b834f024413f0e4b79991d6ca5",
+    "0.3.0": "7b53df51f14b4184f3b86ddf03ff38dab3546fd3",
+    "0.4.0": "edde23135d2b5c2b979b8c3a738eb307c0447268",
+    "0.5.0": "3016cb5ddfbbe37edd1208ca20ff83c99d91c406",
+    "0.6.0": "ee12ab1215b885a7c9b07dd1020400bbea462c6c",
+    "0.7.0": "618da405e214d940a69ecf8a0b08610b5ab2bfc8",
+    "0.8.0": "d018829068d2af84b7c835c1d8b9375b715f8c35",
+    "0.9.0": "5d268dd9b650879bc11652a966bb8f799745af9a",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
 RULES_VERSIONS = {
@@ -42,6 +42,18 @@ def has_commit(commit: str) -> bool:
         return False
     command = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def create_missing_tags(repository: Path = ROOT) -> list[str]:
+    """Tag each release's commit as vVERSION unless that tag exists, and return the new tags."""
+    existing = subprocess.check_output(["git", "tag"], cwd=repository, text=True).split()
+    created = []
+    for version, commit in RELEASES.items():
+        if (tag := f"v{version}") not in existing:
+            command = ["git", "tag", "--annotate", "--message", f"Release {version}", tag, commit]
+            subprocess.run(command, cwd=repository, check=True)
+            created.append(tag)
+    return created
 
 
 def unavailable_reason(version: str) -> str:
@@ -70,7 +82,7 @@ def extract(version: str, directory: Path, *, path: str = "raftalloc") -> Path:
 
 def shared_source(version: str) -> Path:
     """Return a release's package for PYTHONPATH. Runs share it and its bytecode, so do not change it."""
-    source = ROOT / "build/releases" / RELEASES[version]
+    source = ROOT / "build/releases" / RELEASES[version][:8]
     if not source.exists():
         source.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=source.parent) as scratch:
