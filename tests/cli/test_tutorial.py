@@ -1,4 +1,4 @@
-"""The tutorial's commands and program work in order, with the exit codes that it gives."""
+"""The tutorial's commands and program work in order, with the exit codes and output that it gives."""
 
 import re
 import shlex
@@ -14,6 +14,12 @@ TUTORIAL = (ROOT / "docs/getting-started.md").read_text(encoding="utf-8")
 FIRST_CLUSTER, _, TEAM_CLUSTER = TUTORIAL.partition("## A team of agents in one file")
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def assert_shows(documented, printed):
+    """Compare the words, where `...` stands for any text."""
+    parts = (re.escape(" ".join(part.split())) for part in documented.split("..."))
+    assert re.match(".*".join(parts), " ".join(printed.split())), printed
 
 
 @pytest.fixture
@@ -33,9 +39,11 @@ def follow(tmp_path, monkeypatch, raftalloc):
 
     def run_examples(text):
         outputs = []
-        for language, block in re.findall(r"```(sh|python)\n(.*?)```", text, re.DOTALL):
+        for language, block in re.findall(r"```(sh|python|text)\n(.*?)```", text, re.DOTALL):
             if language == "python":
                 outputs.append(subprocess.check_output([sys.executable, "-c", block], text=True))
+            elif language == "text":
+                assert_shows(block, outputs[-1])
             else:
                 outputs += map(run_command, re.findall(r"(?m)^raftalloc .*", block))
         return outputs
