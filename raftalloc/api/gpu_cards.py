@@ -12,13 +12,15 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.model.resources import card_identity
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from raftalloc.api.v1 import fleet_pb2
 
-INDICES_ATTRIBUTE: Final = "gpu.indices"
-UUIDS_PREFIX: Final = "gpu.uuids."
+INDICES_ATTRIBUTE: Final = card_identity.INDICES_ATTRIBUTE
+UUIDS_PREFIX: Final = card_identity.UUIDS_PREFIX
 MEMORY_ATTRIBUTE: Final = "gpu.memory_gb"
 CARD_MEMORY_ATTRIBUTE: Final = "gpu.card_memory_gb"
 _UUIDS_PER_ATTRIBUTE: Final = 6
@@ -64,7 +66,7 @@ def list_cards(node: fleet_pb2.Node) -> tuple[GpuCard, ...]:
     indices = dict(enumerate(recorded.split(","))) if recorded else {}
     # An operator who overrides the indices leaves the discovered UUIDs out of step.
     is_overridden = f"attributes.{INDICES_ATTRIBUTE}" in node.overrides
-    uuids = {} if is_overridden else dict(enumerate(_read_uuids(node.attributes)))
+    uuids = {} if is_overridden else dict(enumerate(card_identity.read_uuids(node.attributes)))
     return tuple(
         GpuCard(indices.get(number, str(number)), uuids.get(number, ""), device.model, device.busy)
         for number, device in enumerate(node.devices)
@@ -80,12 +82,3 @@ def card_sizes(node: fleet_pb2.Node) -> list[str]:
     if len(sizes) == 1:
         sizes *= len(node.devices)
     return sizes if len(sizes) == len(node.devices) and all(map(_SIZE.fullmatch, sizes)) else []
-
-
-def _read_uuids(attributes: Mapping[str, str]) -> list[str]:
-    uuids: list[str] = []
-    number = 0
-    while value := attributes.get(f"{UUIDS_PREFIX}{number}"):
-        uuids += value.split(",")
-        number += 1
-    return uuids

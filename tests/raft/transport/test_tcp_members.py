@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
@@ -94,22 +95,24 @@ def test_connection_from_a_non_member_is_refused(tmp_path: Path, run: Run, free_
 
 @pytest.mark.slow
 def test_unreachable_member_is_redialled_with_backoff(tmp_path: Path, run: Run, free_ports: Ports):
+    ceilings_s = [min(tcp.REDIAL_SECONDS * 2**each, tcp.REDIAL_SECONDS_MAX) for each in range(6)]
     authority = Authority(tmp_path, "g")
 
     async def scenario() -> None:
         ports = dict(zip("ab", free_ports(2), strict=True))
         a = Endpoint(authority, "a", ports, "b")
-        a.open()
-        await asyncio.sleep(2.0)
-        tries = a.counters["refused", "unreachable"]
-        assert 4 <= tries <= 2 + 2.0 / (tcp.REDIAL_SECONDS / 2), tries
-        b = Endpoint(authority, "b", ports, "a")
-        b.open()
-        began = CLOCK.monotonic()
-        await until(lambda: b.transport.connected_peers == ("a",))
-        assert CLOCK.monotonic() - began < tcp.REDIAL_SECONDS_MAX + 1.0
-        a.transport.destroy()
-        b.transport.destroy()
+        clock = a.transport._clock = mock.Mock(wraps=CLOCK)
+        with opened(a):
+            await until(lambda: a.counters["refused", "unreachable"] > len(ceilings_s))
+            b = Endpoint(authority, "b", ports, "a")
+            with opened(b):
+                await until(lambda: b.transport.connected_peers == ("a",))
+        timers = (each.args for each in clock.call_later.call_args_list)
+        delays_s = [
+            seconds for seconds, callback in timers if "_dial_later" in callback.__qualname__
+        ]
+        for delay_s, ceiling_s in zip(delays_s[: len(ceilings_s)], ceilings_s, strict=True):
+            assert ceiling_s / 2 <= delay_s <= ceiling_s
 
     run(scenario())
 

@@ -116,7 +116,8 @@ def test_waits_are_reported_in_trace_time(run, tmp_path):
     report = run(scenario())
     assert report["placed"] == 2
     assert report["acknowledged"] == 1  # the other start is only in the log
-    assert 300 < report["waits_s"]["LOW"]["p99"] < 5_000
+    # Only a scaled wait can be longer than the whole run, and the speed is 1,000.
+    assert report["wall_s"] < report["waits_s"]["LOW"]["p99"] <= 1_000 * report["wall_s"]
 
 
 def test_rejections_count_every_member(run, tmp_path):

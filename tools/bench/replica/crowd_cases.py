@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tools.bench.replica.stalls import Probe
+    from tools.bench.replica.probe import Probe
 
 TIME_OUT: Final = "waiters time out"
 PREEMPTION: Final[dict[str, Any]] = {"preemption": "PREEMPTION_LOWER_PRIORITY", "min_run_ms": 0}

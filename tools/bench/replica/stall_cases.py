@@ -12,7 +12,7 @@ from tools.bench.replica import crowd_cases
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from tools.bench.replica.stalls import Probe
+    from tools.bench.replica.probe import Probe
 
 HOUR_MS: Final = 3_600_000
 HEARTBEAT_TIMEOUT_MS: Final = 8_000

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.cli.local_cluster import LocalCluster
 from tools.bench.peers.kube_scheduler_fleet import assignments_per_cpu_second
 from tools.bench.registry import Bench, Context
-from tools.bench.replica.stalls import Caller
+from tools.bench.replica.probe import Caller
 from tools.bench.scheduling import fleet_workload as workload
 from tools.bench.support.harness import BenchCluster
 from tools.support.choices import SeededRandom

@@ -18,6 +18,7 @@ from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.handles.own_quota import find_own_quota
+from raftalloc.client.handles.pending import queued_part
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
 from raftalloc.client.rpc.receipts import Receipt
@@ -113,15 +114,6 @@ def submit(
             error=True,
         )
         raise typer.Exit(int(Exit.FAILURE))
-
-
-def queued_part(result: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
-    """Return the queued part of a response, if any."""
-    if result.WhichOneof("outcome") == "queued":
-        return result.queued
-    if result.granted.HasField("queued"):
-        return result.granted.queued
-    return None
 
 
 def rejection_error(rejection: types_pb2.Rejection) -> Rejected:

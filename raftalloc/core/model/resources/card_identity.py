@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from raftalloc.core.model.events import NodeRegistered
 
-# Decisions depend on this format, and clients may not import the core, so each has its own reader.
+# Decisions depend on this format.
 INDICES_ATTRIBUTE: Final = "gpu.indices"
 UUIDS_PREFIX: Final = "gpu.uuids."
 

@@ -383,17 +383,6 @@ class DropClaims:
     holders: tuple[str, ...]
 
 
-ThrottleCommand = (
-    SetRateLimit
-    | DeleteRateLimit
-    | ResumeProvider
-    | DrawRate
-    | AcquirePermit
-    | SettlePermit
-    | DropClaims
-)
-
-
 def suggest_shared_limit(name: str) -> str:
     """Return the remedy for callers that none of a provider's limits covers."""
     command = f"raftalloc limit set {shlex.quote(name)} requests=100000/min"
