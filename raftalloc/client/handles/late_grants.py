@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.handles.pending import GONE_CODES, LEASE_EXPIRED
+from raftalloc.client.handles.replacements import follow_migrations
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Rejected
 
@@ -39,7 +40,7 @@ def _may_be_late(decision: Decision) -> bool:
     members = decision.allocations
     if not members or not members[0].lease_ttl_ms:
         return False
-    if any(each.state == each.STATE_ENDED for each in members):
+    if any(each.state == each.STATE_ENDED and each.end_reason != "MIGRATED" for each in members):
         return False
     half_lease_s = members[0].lease_ttl_ms / 2000
     return decision.leased_at is None or loop_time() - decision.leased_at > half_lease_s
@@ -53,12 +54,16 @@ async def _renew_members(client: Client, decision: Decision) -> Decision:
 
 
 async def _renew(client: Client, member: types_pb2.Allocation) -> types_pb2.Allocation:
+    """Return the renewed member or its replacement, or the member as ended."""
     try:
         return (await client.allocator.renew(build_renew_request(member))).allocation
     except Rejected as error:
         if error.code not in GONE_CODES:
             raise
+        latest = await follow_migrations(client, member.id)
+        if latest.fencing_token > member.fencing_token:
+            return await _renew(client, latest)
         ended = copy.copy(member)
         ended.state = ended.STATE_ENDED
-        ended.end_reason = LEASE_EXPIRED if error.code == LEASE_EXPIRED else ""
+        ended.end_reason = LEASE_EXPIRED if error.code == LEASE_EXPIRED else latest.end_reason
         return ended

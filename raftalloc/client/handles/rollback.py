@@ -18,7 +18,7 @@ from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, ever_queued_part, live_members, withdraw
-from raftalloc.client.handles.releases import release_with_replacements
+from raftalloc.client.handles.replacements import release_with_replacements
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.retry import long_poll_backoff
 from raftalloc.errors import (

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.releases import look_up, release_replacements
+from raftalloc.client.handles.replacements import look_up, release_replacements
 from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.values.times import to_datetime

@@ -329,6 +329,29 @@ def test_resumed_array_gets_the_members_that_started_after_its_reply_was_lost(on
     on_site(scenario)
 
 
+@pytest.mark.parametrize("queues", [False, True])
+def test_caller_gets_the_replacement_of_a_grant_that_migrated_before_its_reply(
+    on_site, monkeypatch, queues
+):
+    async def scenario(site):
+        async def migrate():
+            await free()
+            (original,) = await site.members()
+            await site.harness.admin.allocator.migrate(
+                allocator_pb2.MigrateRequest(allocation_id=original.id)
+            )
+            await process.client.allocator.release(build_release_request(original))
+
+        await site.harness.add_node("spare")
+        free = await site.block(POD if queues else "other")
+        process = await site.start_process()
+        lose_first_reply(process, monkeypatch, meanwhile=migrate)
+        handle = await site.acquire(process, lease_ttl="1h")
+        assert [each.id for each in await site.members()] == [handle.id]
+
+    on_site(scenario)
+
+
 def test_retry_within_one_call_resumes_its_own_request(on_site, monkeypatch):
     async def scenario(site):
         process = await site.start_process()

@@ -108,7 +108,8 @@ class HolderOracle:
 
     def check_key(self, agent_id: str) -> None:
         for earlier, later in pairwise(self._ledger.requests_of(agent_id)):
-            if LEASE_EXPIRED not in earlier.end_reasons:
+            end_reasons = earlier.end_reasons | {each.end_reason for each in earlier.grants}
+            if LEASE_EXPIRED not in end_reasons:
                 self._report("retry", f"{agent_id} runs again as {later.id} without an expiry")
 
     def find_leaks(self) -> list[Request]:

@@ -1,4 +1,4 @@
-"""Release an allocation together with the replacements that migrations have given it meanwhile."""
+"""Find or release the replacements that migrations have given an allocation without its holder knowing."""
 
 from __future__ import annotations
 
@@ -29,6 +29,14 @@ async def release_replacements(client: Client, replacement_id: int) -> None:
     """Release a replacement and any later ones. An ID of 0 means that there is none."""
     if replacement_id and (replacement := await look_up(client, replacement_id)).fencing_token:
         await release_with_replacements(client, replacement)
+
+
+async def follow_migrations(client: Client, allocation_id: int) -> types_pb2.Allocation:
+    """Return the first allocation in a chain of migrations that is still live, or else the last."""
+    allocation = await look_up(client, allocation_id)
+    while allocation.state == allocation.STATE_ENDED and allocation.replacement_id:
+        allocation = await look_up(client, allocation.replacement_id)
+    return allocation
 
 
 async def look_up(client: Client, allocation_id: int) -> types_pb2.Allocation:
