@@ -53,7 +53,7 @@ from tools.bench.replica import (
     steady,
 )
 from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
-from tools.bench.scheduling import fleet, kubernetes, quality
+from tools.bench.scheduling import fleet, kubernetes, kubernetes_gpus, quality
 from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
 from tools.bench.throttling import each_agent, proxy, throttle, waiters
@@ -112,6 +112,7 @@ BENCHES: Final[dict[str, Bench]] = {
         analytics,
         stalls,
         kubernetes,
+        kubernetes_gpus,
         telemetry,
         guard,
     )

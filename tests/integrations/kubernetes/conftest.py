@@ -5,6 +5,7 @@ from hashlib import sha256
 import pytest
 
 from tests.integrations.kubernetes.chart import own_roles, service_account
+from tests.integrations.kubernetes.gpus import Gpus
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES, Site, cli
 from tests.marks import skip_or_fail
 from tools.support.kubernetes.deployment import deployment
@@ -17,10 +18,14 @@ from tools.support.kubernetes.plane import (
 
 
 @pytest.fixture(scope="session")
-def plane():
-    """One control plane for all tests of this process. Tests remove their cluster-wide objects."""
+def _programs():
     if missing := missing_programs():
         skip_or_fail(f"not on PATH: {', '.join(missing)}; install with `{INSTALL}`")
+
+
+@pytest.fixture(scope="session")
+def plane(_programs):
+    """One control plane for all tests of this process. Tests remove their cluster-wide objects."""
     with control_plane() as running:
         yield running
 
@@ -76,3 +81,11 @@ def site(plane, system, namespace):
     for name in created.nodes:
         plane.delete(f"api/v1/nodes/{name}")
     eventually(lambda: system.nodes().keys().isdisjoint(created.nodes))
+
+
+@pytest.fixture
+def gpus(site):
+    """The site with NVIDIA's DeviceClasses, and templates named after their numbers of GPUs."""
+    created = Gpus(site)
+    yield created
+    created.close()

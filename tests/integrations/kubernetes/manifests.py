@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED, REQUIRED
 from tests.integrations.kubernetes.jobs import GPU_TAINT
+from tools.support.kubernetes import devices
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container
 
@@ -124,7 +125,7 @@ def device(node):
     pool = {"name": "$", "generation": 1, "resourceSliceCount": 1}
     requests = [{"name": "device", "exactly": {"deviceClassName": "$"}}]
     return [
-        named(f"{api}/deviceclasses", "$"),
+        (devices.CLASSES, devices.class_body("$", f"device.driver == '{driver}'")),
         named(
             f"{api}/resourceslices",
             "$",
@@ -135,6 +136,18 @@ def device(node):
         ),
         named(f"{api}/namespaces/$/resourceclaims", "device", devices={"requests": requests}),
     ]
+
+
+def gpu_slices(*models):
+    """Return a slice for each node, given the models of its GPUs."""
+    return [
+        (devices.SLICES, devices.slice_body(f"$-{number}", map(devices.gpu, each)))
+        for number, each in enumerate(models)
+    ]
+
+
+def gpu_template(*requests):
+    return devices.template("$", "gpu", *requests)
 
 
 def once(nodes, objects, count, holds=lambda _: True):
@@ -193,8 +206,59 @@ NO_PEER = relative("podAffinity", "absent")
 FPGA = "example.com/fpga"
 COMPLETE = (["complete_jobs"], {})
 MIG = "nvidia.com/mig-1g.5gb"
+PAIR = ["A100", "A100"]
+OWN_GPU = devices.from_template("gpu")
+SHARED_GPU = devices.from_claim("gpu")
+ONE_GPU = gpu_template(devices.request())
+NAMED_GPU = devices.claim("$", "gpu", devices.request())
 
 SCENARIOS = {
+    "claimed-gpus": once(TWO, [*gpu_slices(PAIR, PAIR), ONE_GPU, replicated("a", 5, **OWN_GPU)], 4),
+    "claimed-sweep": Scenario(
+        ONE, [([*gpu_slices(PAIR), ONE_GPU, sweep("a", 3, **OWN_GPU)], {"a": 2}), COMPLETE]
+    ),
+    "claimed-by-all-pods": once(
+        TWO, [*gpu_slices(["A100"]), NAMED_GPU, queued_job("a", 3, **SHARED_GPU)], 3
+    ),
+    "claimed-by-a-large-sweep": Scenario(
+        ONE,
+        [([*gpu_slices(["A100"]), NAMED_GPU, sweep("a", 3, 4, **SHARED_GPU)], {"a": 2}), COMPLETE],
+    ),
+    "claimed-model": once(
+        TWO,
+        [
+            *gpu_slices(PAIR, ["T4"]),
+            gpu_template(devices.request(model="T4")),
+            job("a", 2, **OWN_GPU),
+        ],
+        1,
+        [1].__eq__,
+    ),
+    "claimed-whole-nodes": once(
+        TWO, [*gpu_slices(PAIR, ["T4"]), gpu_template(devices.ALL), job("a", 3, **OWN_GPU)], 2
+    ),
+    "claimed-fallback": once(
+        ONE,
+        [*gpu_slices(["T4"] * 3), gpu_template(devices.first_of(4, 2, 1)), job("a", 2, **OWN_GPU)],
+        2,
+    ),
+    "claimed-beside-a-plugin": Scenario(
+        [{}, {"gpu": 2}],
+        [
+            (
+                [*gpu_slices(PAIR), ONE_GPU, job("a", 3, **OWN_GPU), job("b", 3, more={"gpu": 1})],
+                {"a": 2, "b": 2},
+            )
+        ],
+    ),
+    "claimed-over-placeholder": Scenario(
+        ONE,
+        [
+            ([*gpu_slices(PAIR), ONE_GPU, pod("a", 7, priority=-10, gates=[])], {"a": 1}),
+            ([pod("b", 4, **OWN_GPU)], {"b": 1}),
+        ],
+    ),
+    "claimed-no-template": beside_broken(urgent_job(**OWN_GPU), TWO, "limit_cpu"),
     "bare-pods": once(TWO, [pod("a")] * 3, 3),
     "default-spread": once(THREE, [replicated("a", 3)], 3, is_distinct),
     "service-spread": Scenario(

@@ -17,6 +17,7 @@ import pytest
 from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
 from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, SCENARIOS
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
+from tools.support.kubernetes import devices
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import eventually, node_body
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -221,6 +222,8 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
         for value in PRIORITIES:
             plane.create(PRIORITY_CLASSES, {"metadata": {"name": f"value{value}"}, "value": value})
             cleanup.callback(plane.delete, f"{PRIORITY_CLASSES}/value{value}")
+        plane.create(devices.CLASSES, devices.nvidia_class("gpu"))
+        cleanup.callback(plane.delete, f"{devices.CLASSES}/{devices.NVIDIA}")
         pairs = {
             name: [Run(plane, system, cleanup, name, is_gated=each) for each in (False, True)]
             for name in SCENARIOS

@@ -99,15 +99,14 @@ def test_pods_wait_for_a_custom_kind(site):
     site.await_node("second")
 
 
-def test_a_claim_and_a_queue_label_that_charge_nothing_are_reported(site):
+def test_a_queue_label_that_charges_nothing_is_reported(site):
     site.add_node()
     cli(site.system, "quota set agents gpu=1")
-    template = site.template(resourceClaims=[{"name": "gpu", "resourceClaimName": "gpu"}])
+    template = site.template()
     template["spec"]["restartPolicy"] = "Never"
     metadata = {"name": "train", "labels": {"raftalloc.io/queue": "agents"}}
     job = {"metadata": metadata, "spec": {"template": template, "suspend": True}}
     site.plane.create(f"apis/batch/v1/namespaces/{site.namespace}/jobs", job)
-    assert "resourceClaims" in site.await_event("train", "ClaimNotCharged")
     assert f"charged to {site.namespace}" in site.await_event("train", "QueueIsNotQuota")
 
 

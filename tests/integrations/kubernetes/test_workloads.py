@@ -3,12 +3,12 @@
 import asyncio
 from contextlib import aclosing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from raftalloc.integrations.kubernetes.apiserver.api import PODS, Api
-from raftalloc.integrations.kubernetes.apiserver.cache import Cache
-from raftalloc.integrations.kubernetes.caches.jobs import Jobs
+from raftalloc.integrations.kubernetes.apiserver.api import Api
+from raftalloc.integrations.kubernetes.caches.view import View
 from tests.doc_examples import code_blocks
 from tests.integrations.kubernetes.jobs import (
     add_budget,
@@ -290,7 +290,7 @@ def test_jobs_stay_within_a_short_quota_through_controller_kills(site):
 def test_missing_permissions_do_not_hold_up_the_start(plane, namespace):
     async def start():
         async with aclosing(Api(plane.service_account_kubeconfig(namespace, "default"))) as api:
-            jobs = Jobs(api, "test", Cache(api, PODS, lambda _: None))
+            jobs = View(Mock(), api, "test").jobs
             task = asyncio.create_task(jobs.run())
             await asyncio.wait_for(jobs.synced.wait(), WAIT_TIMEOUT_S)
             assert (task.done(), jobs.cache.lists) == (False, 0)

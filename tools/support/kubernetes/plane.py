@@ -71,7 +71,8 @@ class ControlPlane:
         directory: Holds each program's log, ca.pem, front-proxy-ca.pem and front-proxy-client*.pem.
     """
 
-    def __init__(self, directory):
+    def __init__(self, directory, feature_gates=()):
+        self._gates = "".join(f" --feature-gates={name}=true" for name in feature_gates)
         self.directory, self.processes = directory, {}
         self._ports = dict(zip((*PROGRAMS, "peer"), free_ports(5), strict=True))
         self.url = self._url("kube-apiserver")
@@ -95,7 +96,7 @@ class ControlPlane:
     def _flags(self, name):
         etcd, peer = self._url("etcd"), self._url("peer")
         serving = f"""--bind-address={HOST} --secure-port={self._ports[name]}
-            --tls-cert-file=server.pem --tls-private-key-file=server-key.pem"""
+            --tls-cert-file=server.pem --tls-private-key-file=server-key.pem{self._gates}"""
         # The default of 20 to 50 requests per second would limit the benchmarks.
         client = f"{serving} --leader-elect=false --kube-api-qps=5000 --kube-api-burst=5000"
         return {
@@ -222,10 +223,10 @@ def _json(response):
 
 
 @contextmanager
-def control_plane(*, controller_manager=True):
+def control_plane(*, controller_manager=True, feature_gates=()):
     """Yield a running `ControlPlane`. Without the controller manager, only `default` accepts pods."""
     with TemporaryDirectory(prefix="raftalloc-kubernetes-") as directory:
-        plane = ControlPlane(Path(directory))
+        plane = ControlPlane(Path(directory), feature_gates)
         try:
             plane.start("etcd")
             plane.start("kube-apiserver")

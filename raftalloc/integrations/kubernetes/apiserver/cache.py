@@ -12,7 +12,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import backoff_seconds
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object, Resource
 
@@ -31,6 +31,7 @@ class Cache(Generic[T]):
         synced: Set once the first list is complete.
         problem: The reason why the copy may be stale, or "".
         lists: The number of complete lists so far.
+        amend: Completes a key's value from other caches, each time it is stored or removed.
     """
 
     def __init__(
@@ -57,6 +58,8 @@ class Cache(Generic[T]):
         self.synced = asyncio.Event()
         self.problem = f"{resource.plural} are not listed yet"
         self.lists = 0
+        self.plural = resource.plural
+        self.amend: Callable[[str, T | None], T | None] = lambda _key, value: value
 
     def subscribe(self, listener: Callable[[str, T | None, T | None], None]) -> None:
         """Call `listener(key, old, new)` after each change of a value. None means absent."""
@@ -95,6 +98,20 @@ class Cache(Generic[T]):
                 return
         await self.run()
 
+    async def try_list(self) -> bool:
+        """Fill the cache, waiting out any outage. Return False if the resource is absent or forbidden."""
+        failures = 0
+        while not self.lists:
+            try:
+                await self._list()
+            except ApiError as error:
+                if error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+                    return False
+                failures += 1
+                _log.warning("list failed", resource=self.plural, error=str(error))
+                await asyncio.sleep(backoff_seconds(failures))
+        return True
+
     async def _list(self) -> None:
         listed: dict[str, T | None] = {}
         async for page in self._api.list(self._resource.path(), self._selectors):
@@ -118,8 +135,15 @@ class Cache(Generic[T]):
                 elif kind != "BOOKMARK":
                     self.store(object_key(body), self._project(body))
 
+    def refresh(self, keys: Iterable[str]) -> None:
+        """Amend the values of those keys that are present again."""
+        for key in list(keys):
+            if key in self.items:
+                self.store(key, self.items[key])
+
     def store(self, key: str, new: T | None) -> None:
         """Replace a value, and notify the listeners if it differs."""
+        new = self.amend(key, new)
         old = self.items.get(key)
         if new is None:
             self.items.pop(key, None)

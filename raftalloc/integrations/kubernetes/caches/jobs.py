@@ -20,14 +20,16 @@ from raftalloc.api.v1.types_pb2 import PRIORITY_UNSPECIFIED, Priority
 from raftalloc.integrations.kubernetes.apiserver.api import JOBS, ApiError, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.admission import Admission
+from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, Charge
 from raftalloc.integrations.kubernetes.model.jobs import count_wanted, project_job, project_template
-from raftalloc.integrations.kubernetes.model.pods import with_priority
+from raftalloc.integrations.kubernetes.model.pods import with_charge, with_priority
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object
+    from raftalloc.integrations.kubernetes.caches.claims import Claims
     from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
@@ -77,9 +79,12 @@ class Jobs:
         synced: Set once the Jobs are listed, or a permission is known to be missing.
     """
 
-    def __init__(self, api: Api, cluster: str, pods: Cache[Pod]) -> None:
+    def __init__(self, api: Api, cluster: str, pods: Cache[Pod], claims: Claims) -> None:
         self._api = api
         self._cluster = cluster
+        self._claims = claims
+        self._charges: dict[str, Charge] = {}
+        """The charge with which each Job that has claims last expected pods, by the Job's UID."""
         self.admission = Admission(api)
         self.cache = Cache(api, JOBS, partial(project_job, cluster=cluster))
         self._classes = Cache(api, PRIORITY_CLASSES, _project_class)
@@ -94,6 +99,7 @@ class Jobs:
         self.cache.subscribe(self._on_job)
         self._classes.subscribe(lambda *_: self._notify(*self._by_group))
         pods.subscribe(self._on_pod)
+        claims.subscribe(self._on_claims)
 
     def subscribe(self, listener: Callable[[str], None]) -> None:
         """Call `listener` with the agent ID of each group whose Jobs change."""
@@ -140,9 +146,16 @@ class Jobs:
             for listener in self._listeners:
                 listener(group)
 
+    def _on_claims(self) -> None:
+        for uid, charge in self._charges.items():
+            job = self._by_uid[uid]
+            if self.predict(job).charge != charge:
+                self._notify(job.pod.group)
+
     def _on_job(self, _key: str, old: Job | None, new: Job | None) -> None:
         if old:
             del self._by_uid[old.pod.uid]
+            self._charges.pop(old.pod.uid, None)
             del self._by_group[old.pod.group][old.pod.uid]
             if not self._by_group[old.pod.group]:
                 del self._by_group[old.pod.group]
@@ -180,13 +193,15 @@ class Jobs:
         """Keep one of a Job's gated pods among its group's `members` as its sample, if there is any."""
         for pod in members:
             if pod.owner == job.pod.uid and pod.awaits_grant:
-                self._samples[job.pod.uid] = pod
+                self.set_sample(job, pod)
 
     def sample_of(self, job: Job) -> Pod | None:
         return self._samples.get(job.pod.uid)
 
     def set_sample(self, job: Job, pod: Pod) -> None:
-        self._samples[job.pod.uid] = pod
+        """Keep a pod as a sample, without what is particular to its own claims."""
+        claims = tuple(each._replace(claim="") if each.template else each for each in pod.claims)
+        self._samples[job.pod.uid] = replace(with_charge(pod, NO_CHARGE), claims=claims)
 
     def drop_sample(self, job: Job) -> None:
         self._samples.pop(job.pod.uid, None)
@@ -206,7 +221,10 @@ class Jobs:
         own = [pod for pod in members if pod.owner == job.pod.uid]
         present = sum(_counts_as_present(pod, job) for pod in own)
         missing = count_wanted(job, own) - present
-        return [self.predict(job)] * missing
+        predicted = self.predict(job)
+        if predicted.claims:
+            self._charges[job.pod.uid] = predicted.charge
+        return [predicted] * missing
 
     def all_expected(self) -> Iterator[tuple[Pod, int]]:
         """Yield the pod of each Job, and the number that it runs at once."""
@@ -223,7 +241,7 @@ class Jobs:
             self.project(job), priority_class.value, may_preempt=priority_class.may_preempt
         )
         if sample := self._samples.get(job.pod.uid):
-            return replace(
+            pod = replace(
                 pod,
                 resources=sample.resources,
                 rounding=sample.rounding,
@@ -232,8 +250,10 @@ class Jobs:
                 requests=sample.requests,
                 priority=sample.priority,
                 has_chart_class=sample.has_chart_class,
+                claims=sample.claims,
+                claim_selector=sample.claim_selector,
             )
-        return pod
+        return self._claims.charge(pod)
 
     def _priority_class(self, job: Job) -> _PriorityClass:
         """Return the class that a Job's template names, or else the cluster's default."""

@@ -42,7 +42,8 @@ class Members:
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old:
-            self._outdated.discard(old.uid)
+            if new is None or new.version != old.version:  # Not just another charge.
+                self._outdated.discard(old.uid)
             for agent in filter(None, (old.agent, old.group)):
                 del self._by_agent[agent][old.uid]
                 if not self._by_agent[agent]:

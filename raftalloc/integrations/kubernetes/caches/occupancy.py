@@ -60,13 +60,18 @@ class Occupancy:
 
     def is_stranded(self, pod: Pod) -> bool:
         """Return whether an ungated pod waits for something other than free capacity."""
+        if pod.awaits_free_gpus:
+            return False
         if "preemptionPolicy=Never" in pod.unschedulable:
             return not _OCCUPIED_NODE.search(pod.unschedulable)
         return self.lacks_scheduler(pod) or bool(_NO_USABLE_NODE.search(pod.unschedulable))
 
     def is_constrained(self, pod: Pod) -> bool:
         """Return whether a gated pod is subject to rules that raftalloc does not model."""
-        return pod.gated is not None and (pod.gated.has_constraints or self.may_conflict(pod))
+        if pod.gated is None:
+            return False
+        has_device_rules = pod.charge.is_uncertain or pod.charge.has_uncharged
+        return pod.gated.has_constraints or has_device_rules or self.may_conflict(pod)
 
     def may_conflict(self, pod: Pod) -> bool:
         """Return whether other pods may keep a gated pod off a node that has room for it."""

@@ -9,6 +9,7 @@ from raftalloc.core.model.rules import RULES_3
 from raftalloc.integrations.kubernetes.apiserver.api import NODES, PODS
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache, object_key
 from raftalloc.integrations.kubernetes.caches.allocations import AllocationCache
+from raftalloc.integrations.kubernetes.caches.claims import Claims
 from raftalloc.integrations.kubernetes.caches.jobs import Jobs
 from raftalloc.integrations.kubernetes.caches.occupancy import Occupancy
 from raftalloc.integrations.kubernetes.caches.restrictions import RestrictionReader
@@ -32,6 +33,7 @@ class View:
         self.cluster = cluster
         self.nodes = Cache(api, NODES, project_node)
         self.pods: Cache[Pod] = Cache(api, PODS, self.project_pod)
+        self.claims = Claims(api, self.nodes, self.pods)
         self.occupancy = Occupancy(self.pods)
         self.services = Services(api)
         self.volumes = Volumes(api)
@@ -39,7 +41,7 @@ class View:
         self.restrictions = RestrictionReader(
             client, cluster, self.nodes, self.occupancy, self.allocations
         )
-        self.jobs = Jobs(api, cluster, self.pods)
+        self.jobs = Jobs(api, cluster, self.pods, self.claims)
         self._reassigned: dict[str, int] = {}
         """The allocation IDs that replace those recorded on pods, by pod UID."""
         self.pods.subscribe(self._on_pod)
@@ -75,7 +77,7 @@ class View:
     def problem(self) -> str:
         """The reason why the nodes, pods or allocations may be stale, or "".
 
-        It does not cover `jobs`, `services` and `volumes`.
+        It does not cover `jobs`, `claims`, `services` and `volumes`.
         """
         return self.nodes.problem or self.pods.problem or self.allocations.follower.problem
 
@@ -84,9 +86,10 @@ class View:
         for source in (self.nodes, self.pods, self.jobs, self.services, self.allocations.follower):
             await source.synced.wait()
         await self.volumes.synced()
+        await self.claims.synced.wait()
 
     async def run(self) -> None:
         follower = self.allocations.follower
         await run_components(
-            [self.nodes, self.pods, self.jobs, self.services, self.volumes, follower]
+            [self.nodes, self.pods, self.jobs, self.services, self.volumes, self.claims, follower]
         )

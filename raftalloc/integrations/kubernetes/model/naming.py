@@ -76,6 +76,11 @@ def cluster_name(system_namespace_uid: str) -> str:
     return f"kubernetes-{system_namespace_uid[:8]}"
 
 
+def driver_attribute(driver: str) -> str:
+    """Return the attribute of the nodes on which a driver publishes GPUs."""
+    return f"{DOMAIN}{driver}"
+
+
 def pod_agent(namespace: str, name: str, uid: str) -> str:
     return f"pod/{namespace}/{name[:POD_NAME_MAX]}/{uid}"
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.api.gpu_cards import CARD_MEMORY_ATTRIBUTE, MEMORY_ATTRIBUTE
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
@@ -15,6 +16,8 @@ from raftalloc.core.model.quantities import (
     NAME_BYTES_MAX,
 )
 from raftalloc.integrations.kubernetes.model import naming
+from raftalloc.integrations.kubernetes.model.charges import count_cards
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS, Card
 from raftalloc.integrations.kubernetes.model.node_filter import (
     CORDON_TAINTS,
     SOFT_EFFECT,
@@ -31,7 +34,7 @@ from raftalloc.integrations.kubernetes.model.quantities import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.api import Object
     from raftalloc.integrations.kubernetes.model.pods import Gated
@@ -48,12 +51,14 @@ class Node:
     Attributes:
         labels: Its labels, and its name under `NAME_ATTRIBUTE`.
         allocatable: The amounts that pods can use, in canonical units by kind, rounded down.
-        gpu_resource: The name of its GPU resource, or "".
+        gpu_resource: The name by which containers can request its GPUs, or "".
         taints: Its taints, except those that stand for a cordon.
         cordon_reason: The reason why it is cordoned, or "".
         cordon_taints: The taints that a pod must tolerate to run there anyway.
         offers: `allocatable` without rounding, in thousandths by Kubernetes resource.
         gpu_slices: The names of its resources that are parts of a GPU.
+        cards: The GPUs in its ResourceSlices, which the amounts include.
+        advertised: The node without those, if it has any.
     """
 
     name: str
@@ -65,16 +70,32 @@ class Node:
     cordon_taints: tuple[Taint, ...]
     offers: Mapping[str, int]
     gpu_slices: tuple[str, ...]
+    cards: tuple[Card, ...] = ()
+    advertised: Node | None = None
+
+    @property
+    def gpu_drivers(self) -> list[str]:
+        return [name for name in GPU_DRIVERS if name in self.offers]
+
+    @property
+    def whole_models(self) -> set[str]:
+        """The models of its whole GPUs."""
+        models = {card.model for card in self.cards if not is_gpu_slice(card.resource)}
+        return models or {self.gpu_model} - {""}
 
     @property
     def gpu_model(self) -> str:
         return next(filter(None, map(self.labels.get, _MODEL_LABELS)), self.gpu_resource)
 
+    def serves(self, gpu_resource: str) -> bool:
+        """Return whether it has GPUs for a value of `Gated.gpu_resource`."""
+        return gpu_resource in ("", self.gpu_resource) or gpu_resource in self.gpu_drivers
+
     def accepts(self, pod: Gated) -> bool:
         """Return whether kube-scheduler's node, affinity and taint filters would pass."""
         hard = [taint for taint in self.taints + self.cordon_taints if taint.effect != SOFT_EFFECT]
         return (
-            pod.gpu_resource in ("", self.gpu_resource)
+            self.serves(pod.gpu_resource)
             and pod.selector.matches(self.labels)
             and all(
                 any(toleration.covers(taint) for toleration in pod.tolerations) for taint in hard
@@ -123,8 +144,78 @@ def project_node(body: Object) -> Node:
     )
 
 
+def with_cards(node: Node, cards: Sequence[Card], served: Container[str]) -> Node:
+    """Replace the GPUs from a node's slices. DeviceClasses give containers the `served` resources."""
+    node = node.advertised or node
+    if not cards:
+        return node
+    resource = GPU_DRIVERS[cards[0].driver]
+    if node.gpu_resource and any(map(node.labels.get, _MODEL_LABELS)):
+        # Pending requests may already name the device plugin's spelling of the model.
+        cards = [
+            card._replace(model=node.gpu_model) if card.resource == node.gpu_resource else card
+            for card in cards
+        ]
+    # A device plugin advertises the same cards, so take the larger count.
+    offers = Counter(node.offers) | count_cards(cards)
+    return replace(
+        node,
+        allocatable=to_amounts(offers, round_down=True),
+        gpu_resource=node.gpu_resource or (resource if resource in served else ""),
+        offers=offers,
+        gpu_slices=tuple(sorted(filter(is_gpu_slice, offers))),
+        cards=tuple(cards),
+        advertised=node,
+    )
+
+
+def _list_devices(node: Node, capacity: Counter[str], taken_cards: Iterable[Card]) -> list[Card]:
+    """Return a card for each unit of the `gpu` capacity, which counts slices too (see `to_amounts`)."""
+    slices = {name: capacity[resource_kind(name) or ""] // DEVICE_UNITS for name in node.gpu_slices}
+    counts = {"": capacity[GPU] // DEVICE_UNITS - sum(slices.values()), **slices}
+    known: dict[str, list[Card]] = {}
+    for card in (Counter(node.cards) - Counter(taken_cards)).elements():
+        known.setdefault(card.resource if card.resource in slices else "", []).append(card)
+    devices: list[Card] = []
+    for name, count in counts.items():
+        # A slice's model is its resource name.
+        unlisted = Card("", name, name or min(node.whole_models, default=""))
+        cards = chain(known.get(name, ()), repeat(unlisted))
+        devices += islice(cards, max(0, min(count, DEVICES_PER_NODE_MAX - len(devices))))
+    return devices
+
+
+def _renumber(devices: list[Card], held_cards: Mapping[int, Card]) -> None:
+    """Swap devices until each allocation has the cards that kube-scheduler chose for its pod."""
+    for number, card in sorted(held_cards.items()):
+        if number >= len(devices) or devices[number] == card:
+            continue
+        for other, candidate in enumerate(devices):
+            if candidate == card and held_cards.get(other) != card:
+                devices[number], devices[other] = card, devices[number]
+                break
+
+
+def _describe_memory(devices: Sequence[Card]) -> dict[str, str]:
+    sizes = [card.memory_gb for card in devices]
+    if min(sizes, default=0) <= 0:
+        return {}
+    attributes = {MEMORY_ATTRIBUTE: f"{min(sizes):g}"}
+    listed = ",".join(f"{size:g}" for size in sizes)
+    if len(set(sizes)) > 1 and len(listed) <= NAME_BYTES_MAX:
+        attributes[CARD_MEMORY_ATTRIBUTE] = listed
+    return attributes
+
+
 def build_registration(
-    node: Node, cluster: str, taken: Counter[str], markers: Iterable[str], selected: Container[str]
+    node: Node,
+    cluster: str,
+    taken: Counter[str],
+    markers: Iterable[str],
+    selected: Container[str],
+    *,
+    taken_cards: Iterable[Card] = (),
+    held_cards: Mapping[int, Card] = {},
 ) -> fleet_pb2.NodeValues:
     """Describe a node to raftalloc.
 
@@ -135,18 +226,20 @@ def build_registration(
         markers: The attributes that stand for the complex selectors which match the node (see
             `node_filter`).
         selected: The label keys that waiting pods select on, which go first if not all fit.
+        taken_cards: The claimed GPUs among `taken`.
+        held_cards: The claimed GPU behind each device number that an allocation has.
     """
     capacity = Counter(node.allocatable) - taken
-    # The `gpu` capacity counts slices too (see `to_amounts`), and is registered as a device list.
-    # Each slice is a device whose model is its resource name. The remaining GPUs are whole.
-    slices = {name: capacity[resource_kind(name) or ""] // DEVICE_UNITS for name in node.gpu_slices}
-    whole = capacity.pop(GPU, 0) // DEVICE_UNITS - sum(slices.values())
-    devices = Counter({node.gpu_model: whole, **slices}).elements()
+    devices = _list_devices(node, capacity, taken_cards)
+    _renumber(devices, held_cards)
+    del capacity[GPU]  # The device list stands for it.
     # Attributes are added in order of importance, because those beyond the limit are dropped.
     attributes = {naming.CLUSTER_ATTRIBUTE: cluster, naming.NAME_ATTRIBUTE: node.name}
     if node.gpu_resource:
         attributes[naming.GPU_ATTRIBUTE] = node.gpu_resource
+    attributes |= {naming.driver_attribute(driver): driver for driver in node.gpu_drivers}
     attributes |= dict.fromkeys(sorted(markers), "")
+    attributes |= _describe_memory(devices)
     keys = [key for key in node.labels if len(key) <= NAME_BYTES_MAX]
     for key in sorted(keys, key=lambda key: (key not in selected, len(key), key)):
         if key != naming.CORDON_ATTRIBUTE:
@@ -156,7 +249,7 @@ def build_registration(
     return fleet_pb2.NodeValues(
         # A node needs some capacity. No pod fits in a thousandth of a pod slot.
         capacity=capacity or {POD_SLOTS: 1},
-        devices=list(islice(devices, DEVICES_PER_NODE_MAX)),
+        devices=[card.model for card in devices],
         attributes=dict(islice(attributes.items(), ATTRIBUTES_MAX)),
         # Dropping a hard taint would admit pods that it should repel, so too many become one catch-all.
         taints=hard if len(hard) <= TAINTS_MAX else {f"{naming.DOMAIN}too-many-taints": ""},

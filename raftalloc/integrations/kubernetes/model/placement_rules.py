@@ -36,7 +36,6 @@ def has_constraints(spec: Object) -> bool:
     """Return whether a node may refuse the pod for a reason that raftalloc does not model."""
     return bool(
         has_pod_rules(spec)
-        or spec.get("resourceClaims")
         or spec.get("schedulerName", DEFAULT_SCHEDULER) != DEFAULT_SCHEDULER
         or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
     )

@@ -13,6 +13,7 @@ are granted together. Annotations request the resources of providers, such as an
 from __future__ import annotations
 
 import re
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -23,7 +24,14 @@ from raftalloc.core.model.quantities import BASE_KINDS, KINDS_PER_REQUEST_MAX, P
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.model import membership, naming, placement_rules
-from raftalloc.integrations.kubernetes.model.node_filter import parse_selector, parse_tolerations
+from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, Charge
+from raftalloc.integrations.kubernetes.model.claims import ClaimReference, project_references
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
+from raftalloc.integrations.kubernetes.model.node_filter import (
+    NodeSelector,
+    parse_selector,
+    parse_tolerations,
+)
 from raftalloc.integrations.kubernetes.model.pod_requests import actual_requests, effective_requests
 from raftalloc.integrations.kubernetes.model.quantities import (
     GPU_RESOURCES,
@@ -41,7 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.integrations.kubernetes.apiserver.api import Object
-    from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector, Toleration
+    from raftalloc.integrations.kubernetes.model.node_filter import Toleration
 
 GROUP_SIZE_MAX: Final = 10_000
 _PRIORITY_FLOORS: Final = (
@@ -61,6 +69,7 @@ _OTHER_ANNOTATIONS: Final = (
 )
 """The pod annotations in raftalloc's domain that do not request a resource."""
 _WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+_ANY_NODE: Final = NodeSelector()
 _CLOCK_SKEW_SECONDS: Final = 5
 _IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 
@@ -72,12 +81,11 @@ class Gated:
     Attributes:
         is_last_gate: Whether no other gate would hold the pod after a grant.
         affinity_terms: The terms of the required node affinity, as written.
-        gpu_resource: The name of the GPU resource that the pod requests, or "".
+        gpu_resource: The GPU resource that the pod requests, or else the driver that it claims from, or "".
         preferred_terms: The terms of the preferred node affinity, as written.
         has_constraints: Whether it has hard rules that raftalloc does not model.
         has_pod_rules: Whether some of those depend on the other pods of a node.
         has_preferences: Whether it ranks nodes by soft rules.
-        has_claims: Whether it claims devices through dynamic resource allocation.
         volume_claims: The names of its PersistentVolumeClaims.
         peers: The pods that its required affinity needs nearby.
     """
@@ -92,7 +100,6 @@ class Gated:
     has_constraints: bool
     has_pod_rules: bool
     has_preferences: bool
-    has_claims: bool
     volume_claims: tuple[str, ...]
     peers: tuple[placement_rules.PodSelector, ...]
 
@@ -149,6 +156,9 @@ class Pod:
         is_untracked: Whether its Job would not count its end, because it lacks the Job's finalizer.
         has_been_ready: Whether it is a group member that is ready, or was before.
         lacks_image: Whether it is a group member whose node has failed to get one of its images.
+        claims: Its resource claims.
+        claim_selector: The nodes on which those may be allocated.
+        charge: Their part of `resources` and `requests`, which `caches.claims` adds.
     """
 
     namespace: str
@@ -183,6 +193,9 @@ class Pod:
     is_untracked: bool
     has_been_ready: bool
     lacks_image: bool
+    claims: tuple[ClaimReference, ...]
+    claim_selector: NodeSelector
+    charge: Charge
 
     @property
     def key(self) -> str:
@@ -214,6 +227,14 @@ class Pod:
     def awaits_grant(self) -> bool:
         """Whether a grant is all that the pod lacks."""
         return self.gated is not None and self.gated.is_last_gate and not self.problem
+
+    @property
+    def awaits_free_gpus(self) -> bool:
+        """Whether kube-scheduler has found too few GPUs for claims that would take any."""
+        takes_any = self.charge.driver and not (
+            self.charge.is_uncertain or self.charge.has_uncharged
+        )
+        return bool(takes_any) and "cannot allocate all claims" in self.unschedulable
 
     @property
     def reference(self) -> Object:
@@ -287,6 +308,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     gated = None
     if is_gated:
         gated = _project_gated(metadata, spec, requests, is_last_gate=len(gates) == 1)
+    claims = project_references(namespace, spec, status)
     return Pod(
         namespace=namespace,
         name=name,
@@ -320,6 +342,9 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         is_untracked=bool(group) and _is_untracked(metadata, phase),
         has_been_ready=bool(group and node) and _has_been_ready(uid, status, known),
         lacks_image=bool(group) and _lacks_image(status),
+        claims=claims,
+        claim_selector=_project_selector(spec) if claims else _ANY_NODE,
+        charge=NO_CHARGE,
     )
 
 
@@ -438,15 +463,23 @@ def parse_whole_number(text: str) -> int:
     return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
 
 
+def _required_terms(spec: Object) -> list[Object]:
+    affinity = spec.get("affinity", {}).get("nodeAffinity", {})
+    return affinity.get(placement_rules.REQUIRED, {}).get("nodeSelectorTerms") or []
+
+
+def _project_selector(spec: Object) -> NodeSelector:
+    return parse_selector(spec.get("nodeSelector", {}), _required_terms(spec))
+
+
 def _project_gated(
     metadata: Object, spec: Object, requests: Mapping[str, int], *, is_last_gate: bool
 ) -> Gated:
     affinity = spec.get("affinity", {}).get("nodeAffinity", {})
-    terms = affinity.get(placement_rules.REQUIRED, {}).get("nodeSelectorTerms") or []
     return Gated(
         is_last_gate=is_last_gate,
-        selector=parse_selector(spec.get("nodeSelector", {}), terms),
-        affinity_terms=terms,
+        selector=_project_selector(spec),
+        affinity_terms=_required_terms(spec),
         tolerations=parse_tolerations(spec.get("tolerations", ())),
         gpu_resource=next((name for name in GPU_RESOURCES if requests.get(name)), ""),
         may_preempt=spec.get("preemptionPolicy") != "Never",
@@ -454,7 +487,6 @@ def _project_gated(
         has_constraints=placement_rules.has_constraints(spec),
         has_pod_rules=placement_rules.has_pod_rules(spec),
         has_preferences=placement_rules.has_preferences(metadata, spec),
-        has_claims=bool(spec.get("resourceClaims")),
         volume_claims=placement_rules.volume_claims(spec),
         peers=placement_rules.related_pods(metadata["namespace"], spec, "podAffinity"),
     )
@@ -480,6 +512,22 @@ def with_priority(pod: Pod, value: int, *, may_preempt: bool) -> Pod:
     """Apply a PriorityClass to a gated pod, as the API server does when it creates one."""
     gated = pod.gated and replace(pod.gated, may_preempt=may_preempt)
     return replace(pod, gated=gated, priority=value)
+
+
+def with_charge(pod: Pod, charge: Charge) -> Pod:
+    """Replace the GPUs that a pod has through its claims."""
+    if charge == pod.charge:
+        return pod
+    resources = Counter(pod.resources) - pod.charge.resources + charge.resources
+    if len(resources) > KINDS_PER_REQUEST_MAX:
+        del resources[POD_SLOTS]
+    requests = Counter(pod.requests) - pod.charge.requests + charge.requests
+    gated = pod.gated
+    if gated and gated.gpu_resource in ("", *GPU_DRIVERS):
+        gated = replace(gated, gpu_resource=charge.driver)
+    return replace(
+        pod, resources=dict(resources), requests=dict(requests), gated=gated, charge=charge
+    )
 
 
 def _scheduler_objection(status: Object) -> str:

@@ -145,7 +145,8 @@ class AffinityBuilder:
         if not is_displaced:
             usable.add(granted_node)
         excluded = (restrictions.closed | limited) - usable
-        if GPU in pod.resources:
+        # A claim's selector may match no other model, and then the pod could never start.
+        if GPU in pod.resources and not pod.charge.is_selective:
             excluded |= restrictions.lacking_quota(allocation.id) - {granted_node}
         return restrictions, excluded
 

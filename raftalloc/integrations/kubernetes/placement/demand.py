@@ -14,6 +14,7 @@ from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Priority, Terms
 from raftalloc.core.model.scheduling.placement_spec import ROLES_MAX
 from raftalloc.integrations.kubernetes.model import naming
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
 from raftalloc.integrations.kubernetes.model.node_filter import translate_tolerations
 from raftalloc.integrations.kubernetes.model.pods import priority_class, with_priority
 
@@ -171,7 +172,9 @@ def _to_role(pods: Sequence[Pod], cluster: str, taints: Iterable[Taint]) -> Term
     constraints = [_equals(naming.CLUSTER_ATTRIBUTE, cluster), *spec.selector.to_constraints()]
     # A pod without GPUs has "", so `max` finds the resource name if any pod has one.
     if gpu_resource := max(requirements(pod).gpu_resource for pod in pods):
-        constraints.append(_equals(naming.GPU_ATTRIBUTE, gpu_resource))
+        is_claimed = gpu_resource in GPU_DRIVERS
+        key = naming.driver_attribute(gpu_resource) if is_claimed else naming.GPU_ATTRIBUTE
+        constraints.append(_equals(key, gpu_resource))
     return Terms.GangRole(
         count=len(pods),
         resources=_largest(pods),

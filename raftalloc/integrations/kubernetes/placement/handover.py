@@ -97,6 +97,8 @@ class Approval:
             request.terms.gang_min = 0
         # The ordinary request of a constrained pod never preempts. This one may, but only for quota.
         request.terms.non_preempting = not requirements(self.pods[0]).may_preempt
+        # Quota is of no use to a pod whose claims no device may match.
+        request.terms.non_preempting |= any(pod.charge.is_uncertain for pod in self.pods)
         for kind in self.unknown_kinds:
             request.resources.pop(kind, None)
         return request

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.allocator_pb2 import RebindRequest
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.quantities import GPU
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
 async def rebind(
@@ -28,9 +30,25 @@ async def rebind(
         agent_id=allocation.agent_id,
         node_id=node,
         resources=amounts,
-        running_ids=[pod.allocation_id for pod in pods if pod.allocation_id],
+        running_ids=[pod.allocation_id for pod in pods if _must_stay(view, pod)],
     )
     await view.client.allocator.rebind(request)
+
+
+def _must_stay(view: View, pod: Pod) -> bool:
+    """Return whether a bound pod has an allocation that must not be displaced.
+
+    One with more GPUs than its pod's claims gives way, as to the next payer of a shared claim. It then
+    follows its pod back at the right size.
+    """
+    allocation = view.allocations.get(pod.allocation_id)
+    if pod.claims and allocation:
+        return not has_surplus_gpus(pod, allocation)
+    return bool(pod.allocation_id)
+
+
+def has_surplus_gpus(pod: Pod, allocation: Allocation) -> bool:
+    return allocation.resources.get(GPU, 0) > pod.resources.get(GPU, 0)
 
 
 async def vacate(view: View, node: str) -> None:

@@ -127,7 +127,7 @@ class Prediction:
         others += self._arriving.get(node.name, ())
         # Start from an empty node that has only this pod.
         free = {name: node.offers.get(name, 0) - amount for name, amount in pod.requests.items()}
-        if min(free.values()) < 0:
+        if min(free.values()) < 0 or _lacks_claimed_gpus(node, pod, others):
             return None
         victims = []
         # Put back the pods that must stay first. Among equals, managed pods come last, so that the
@@ -171,6 +171,17 @@ def find_shield(view: View, preemptor: Pod, victim: Pod) -> Allocation | None:
     return allocation if (allocation.priority, subpriority(victim.rank)) >= rank else None
 
 
+def _lacks_claimed_gpus(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:
+    """Return whether other pods hold GPUs that a pod needs from a slice. kube-scheduler preempts for none."""
+    if node.advertised is None:
+        return False
+    return any(
+        amount + sum(other.requests.get(name, 0) for other in others) > node.offers.get(name, 0)
+        for name, amount in pod.requests.items()
+        if name in pod.charge.requests or not node.advertised.offers.get(name)
+    )
+
+
 def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:
     """Return whether rounding or the limit on GPUs leaves raftalloc too little for the pod."""
     capacity = Counter(node.allocatable)
@@ -184,5 +195,5 @@ def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:
 def shape(pod: Pod) -> tuple[object, ...]:
     """Return a key that gated pods share if they have the same options and quota."""
     spec = requirements(pod)
-    amounts = *pod.requests.items(), *pod.resources.items()
+    amounts = *pod.requests.items(), *pod.resources.items(), pod.charge.is_uncertain
     return pod.namespace, pod.priority, amounts, spec.selector, spec.tolerations, spec.may_preempt

@@ -55,4 +55,5 @@ class PreemptorReview:
         pods += [pod for job in jobs for pod in self._jobs.ungrouped(job)]
         suspended = {job.pod.uid for job in jobs if job.is_suspended}
         needed = min([request.waiting_count, *(job.minimum for job in jobs if job.minimum)])
+        pods = [pod for pod in pods if not pod.charge.awaits_claim]
         return sum(pod.owner not in suspended for pod in pods) >= needed

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU
+from raftalloc.integrations.kubernetes.model.devices import Selection
 from raftalloc.integrations.kubernetes.model.pods import priority_class, subpriority
 from raftalloc.integrations.kubernetes.model.quantities import is_gpu_slice
 from raftalloc.integrations.kubernetes.placement.demand import class_priority
@@ -54,9 +55,11 @@ def _gpu_models(view: View, pod: Pod) -> list[str]:
         return []
     slices = sorted(filter(is_gpu_slice, pod.requests))
     resource = pod.gated.gpu_resource
-    nodes = [
-        node for node in view.nodes.items.values() if resource and node.gpu_resource == resource
-    ]
+    nodes = [node for node in view.nodes.items.values() if resource and node.serves(resource)]
+    if pod.charge.selections == {Selection.MIG}:
+        return slices or sorted({name for node in nodes for name in node.gpu_slices})
+    if pod.charge.selections - {Selection.WHOLE}:
+        return []
     if slices or any(node.gpu_slices for node in nodes):
-        return slices + sorted({node.gpu_model for node in nodes})
+        return slices + sorted({model for node in nodes for model in node.whole_models})
     return []

@@ -37,9 +37,11 @@ _NO_BURST: Final = 1000
 
 
 def import_limits(
-    hard_limits: Iterable[Mapping[str, str]], rounding: Mapping[str, int] = {}
+    hard_limits: Iterable[Mapping[str, str]],
+    rounding: Mapping[str, int] = {},
+    gpu_classes: Iterable[str] = (),
 ) -> Limits:
-    """Return the tightest limits of several ResourceQuotas. The GPUs of all vendors add up.
+    """Return the tightest limits of several ResourceQuotas. The GPUs of all vendors and classes add up.
 
     `rounding` is added to the limits. It has the bytes, by kind, that raftalloc charges beyond what
     Kubernetes counts, because it rounds each pod up to a MiB.
@@ -51,7 +53,8 @@ def import_limits(
             amount = parse_quantity(text)
             tightest[name] = min(amount, tightest.get(name, amount))
     limits: Limits = {}
-    for kind, names in _NAMES.items():
+    class_names = (f"{name}.deviceclass.resource.k8s.io/devices" for name in gpu_classes)
+    for kind, names in (_NAMES | {GPU: (*_NAMES[GPU], *class_names)}).items():
         amounts = [tightest[name] for name in names if name in tightest]
         if not amounts:
             continue

@@ -172,7 +172,9 @@ class QuotaSync:
             message = f"only Kubernetes enforces ResourceQuotas with scopes: {', '.join(scoped)}"
             self._record(name, "QuotaScopeIgnored", message)
         hard = [quota.hard for quota in sources.values() if not quota.is_scoped]
-        limits = quota_mapping.import_limits(hard, self._margins.get(name, Margins()).rounding)
+        classes = self._view.claims.devices.gpu_classes
+        rounding = self._margins.get(name, Margins()).rounding
+        limits = quota_mapping.import_limits(hard, rounding, classes)
         if limits == quota_mapping.configured_limits(self._tree.get(name)):
             return
         try:
@@ -193,7 +195,8 @@ class QuotaSync:
             raise
         if self._tree:
             self._tree[name] = applied
-        message = f"the quota {name} now limits {_describe(quota_mapping.import_limits(hard))}"
+        stated = quota_mapping.import_limits(hard, gpu_classes=classes)
+        message = f"the quota {name} now limits {_describe(stated)}"
         self._record(name, "QuotaImported", message, warning=False)
 
     async def _export(self, name: str) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
 from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import base_kind, format_quantity
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
 from raftalloc.integrations.kubernetes.model.naming import parse_agent
 from raftalloc.integrations.kubernetes.model.quantities import MIB, format_resource, resource_kind
 from raftalloc.integrations.kubernetes.placement.demand import requirements
@@ -99,17 +100,26 @@ def find_unmatched_selector(pods: Sequence[Pod], nodes: Collection[Node]) -> str
 def find_unadvertised_resource(pods: Sequence[Pod], nodes: Collection[Node]) -> str:
     """Describe the pods' first extended resource that none of their nodes has, or return ""."""
     needs = dict.fromkeys(
-        (name, requirements(pod).selector) for pod in pods for name in pod.requests if "/" in name
+        (name, requirements(pod).selector)
+        for pod in pods
+        for name in pod.requests
+        if name in GPU_DRIVERS or ("/" in name and name not in pod.charge.requests)
     )
     for name, selector in needs if nodes else ():
-        advertisers = [node for node in nodes if node.offers.get(name)]
+        advertisers = [node for node in nodes if _advertises(node, name)]
         if not any(selector.matches(node.labels) for node in advertisers):
             scope = " among those that the pod selects" if advertisers else ""
+            if name in GPU_DRIVERS:
+                return f"no node has a ResourceSlice with GPUs of {name}{scope}; check that driver"
             return (
                 f"no node advertises {name}{scope}; a device plugin is needed, "
-                "because devices from dynamic resource allocation (DRA) are not counted"
+                "or a resource claim if the nodes use dynamic resource allocation (DRA)"
             )
     return ""
+
+
+def _advertises(node: Node, name: str) -> bool:
+    return node.serves(name) or bool((node.advertised or node).offers.get(name))
 
 
 def _describe_requirement(requirement: Requirement, candidates: Collection[Node]) -> str:

@@ -32,6 +32,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.devices import Card
     from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector
     from raftalloc.integrations.kubernetes.model.nodes import Node
@@ -145,8 +146,20 @@ class NodeDiscovery:
             self.queue.add(allocation.node_id)
 
     def _affects_capacity(self, pod: Pod) -> bool:
-        """Return whether a pod was subtracted from its node's registration, or should be now."""
+        """Return whether a pod was subtracted from its node's registration, should be now, or may reorder it."""
+        if self._has_chosen_cards(pod):
+            return True
         return pod.uid in self._subtracted.get(pod.node, ()) or bool(self._unallocated(pod))
+
+    def _has_chosen_cards(self, pod: Pod) -> bool:
+        """Return whether a pod has claimed GPUs on a node whose GPUs differ."""
+        node = self._view.nodes.items.get(pod.node) if pod.charge.cards else None
+        return node is not None and len(set(node.cards)) > 1
+
+    def _number_cards(self, pod: Pod) -> dict[int, Card]:
+        allocation = self._view.allocations.get(pod.allocation_id)
+        numbers = allocation.devices if allocation and allocation.node_id == pod.node else ()
+        return dict(zip(sorted(numbers), sorted(pod.charge.cards), strict=False))
 
     def _unallocated(self, pod: Pod) -> Counter[str]:
         """Return the amounts that a bound pod uses beyond its allocation, if it has one."""
@@ -235,14 +248,27 @@ class NodeDiscovery:
     def _describe(self, node: Node) -> fleet_pb2.NodeValues:
         """Return the values to register. Also record the pods subtracted, and whether it is crowded."""
         taken: Counter[str] = Counter()
+        cards: list[Card] = []
+        held_cards: dict[int, Card] = {}
         subtracted: set[str] = set()
         self._subtracted[node.name] = subtracted
         for pod in self._view.occupancy.on(node.name):
             if amounts := self._unallocated(pod):
                 taken.update(amounts)
+                cards += pod.charge.cards
                 subtracted.add(pod.uid)
+            elif self._has_chosen_cards(pod):
+                held_cards |= self._number_cards(pod)
         markers = [selector.marker for selector in self._marked if selector.matches(node.labels)]
-        values = build_registration(node, self._view.cluster, taken, markers, self._selected)
+        values = build_registration(
+            node,
+            self._view.cluster,
+            taken,
+            markers,
+            self._selected,
+            taken_cards=cards,
+            held_cards=held_cards,
+        )
         if len(values.attributes) == ATTRIBUTES_MAX:
             self._crowded.add(node.name)
         return values

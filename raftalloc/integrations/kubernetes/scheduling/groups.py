@@ -44,7 +44,7 @@ from raftalloc.integrations.kubernetes.scheduling.supervisor import (
     SILENT_SCHEDULER_FACTOR,
     UNSCHEDULABLE_SECONDS,
 )
-from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
+from raftalloc.integrations.kubernetes.workloads.gangs import Gang, count_needed, form_gang, match
 from raftalloc.integrations.kubernetes.workloads.quota_room import QuotaNeed, QuotaRoom
 from raftalloc.integrations.kubernetes.workloads.sampling import Sampler
 from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
@@ -302,20 +302,24 @@ class GroupScheduler:
             requester.report(agent, group.waiting, reason, gang.obstacle, warning=gang.is_invalid)
         if delay := self._requeuer.delay(agent):
             self._queue.add_after(agent, delay)
+        gang = self._charge_claims(gang)
         demand = build_demand(gang.pods, has_roles=may_differ, minimum=gang.minimum)
-        lacks_volume = requester.prerequisites.lacks_volume(agent, gang.pods)
-        if delay or lacks_volume or not gang.pods or self._still_lacks_room(group, demand):
+        needs = requester.prerequisites
+        lacks_object = needs.lacks_volume(agent, gang.pods) or needs.lacks_claim(agent, gang.pods)
+        if delay or lacks_object or not gang.pods or self._still_lacks_room(group, demand):
             await self._withdraw(group)
             await self._suspend(group)
             return
         if self._lacks_pods(group, demand):
             await self._await_creation(group, demand)
             return
-        if requester.prerequisites.lacks_peer(agent, gang.pods):
+        if needs.lacks_peer(agent, gang.pods):
             await self._withdraw(group)
             # Admission may add the label by which the pods match each other.
             if not await self._sample(group, demand, is_rejected=True):
                 await self._suspend(group)
+            return
+        if await self._await_claims(group, demand):
             return
         if await requester.restore_priority(agent, demand, group.spare):
             return
@@ -328,6 +332,23 @@ class GroupScheduler:
         is_rejected = requester.is_rejected(agent)
         if group.spare or not await self._sample(group, demand, is_rejected=is_rejected):
             await self._request(group, demand)
+
+    def _charge_claims(self, gang: Gang) -> Gang:
+        """Count each claim that a gang's pods share once."""
+        if not any(pod.claims for pod in gang.pods):
+            return gang
+        ready_first = sorted(gang.pods, key=lambda pod: pod.charge.awaits_claim)
+        pods = self._view.claims.charge_together(ready_first)
+        if gang.minimum and pods[0].resources != pods[-1].resources:
+            return Gang(pods[: gang.minimum])  # Unequal members can have no minimum.
+        return gang._replace(pods=pods)
+
+    async def _await_claims(self, group: _Group, demand: Demand) -> bool:
+        """Return whether Kubernetes has yet to create claims. A ResourceQuota may refuse them for long."""
+        missing = sum(pod.charge.awaits_claim for pod in demand.essential_pods)
+        if missing and self._has_persisted(group, ("claims", missing), INCOMPLETE_SECONDS):
+            await self._withdraw(group)
+        return bool(missing)
 
     async def _withdraw(self, group: _Group) -> None:
         self._requester.waits.stop(group.agent)

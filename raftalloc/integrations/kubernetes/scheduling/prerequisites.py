@@ -48,6 +48,13 @@ class Prerequisites:
             self._report(agent, pods, "WaitingForVolume", problem, warning=True)
         return bool(problem)
 
+    def lacks_claim(self, agent: str, pods: Sequence[Pod]) -> bool:
+        """Return whether a claim, its template or its class is missing. Its arrival changes the pods."""
+        problem = next(filter(None, (pod.charge.problem for pod in pods)), "")
+        if problem:
+            self._report(agent, pods, "WaitingForClaim", problem, warning=True)
+        return bool(problem)
+
     def lacks_peer(self, agent: str, pods: Sequence[Pod]) -> bool:
         """Return whether a required pod affinity matches no pod, not even one that is still queued."""
         checked = (pod for pod in pods if pod.scheduler == DEFAULT_SCHEDULER)

@@ -232,8 +232,8 @@ class Requester:
     async def _warn_of_uncharged(self, pods: Sequence[Pod]) -> None:
         """Report the settings of pods and their Jobs that look like a charge to a quota, but are none."""
         for pod in pods:
-            if requirements(pod).has_claims:
-                message = "No quota counts the devices of resourceClaims; request nvidia.com/gpu or amd.com/gpu"
+            if pod.charge.has_uncharged:
+                message = "Some devices of resourceClaims are not known to take a GPU, so they need no quota"
                 self._recorder.record(pod.reference, "ClaimNotCharged", message, warning=True)
         jobs = {job.pod.uid: job for job in map(self._view.jobs.owner_of, pods) if job}
         for job in jobs.values():

@@ -34,6 +34,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     WorkQueue,
     for_each,
 )
+from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from raftalloc.integrations.kubernetes.scheduling.groups import GroupScheduler
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
@@ -73,6 +74,7 @@ class PodScheduler:
         self._nodes_settled = discovery.settled
         self._queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self._queue.add)
+        self._claim_growth = ClaimGrowth(view, discovery.reconcile)
         requeuer = Requeuer(view, self._members, recorder, self.actions, bind_timeout)
         self._supervisor = Supervisor(
             view,
@@ -106,10 +108,11 @@ class PodScheduler:
         is_group = agent.startswith("group/")
         if is_group or any(pod.is_managed for pod in self._members.of(agent)):
             await self._view.check_rules()  # A raised rules version ends the pinning of pods.
-        if is_group:
-            # The cache may hold only a part of a gang that has just been granted.
-            allocations = await self._view.allocations.read(agent)
-        else:
+        # The cache may hold only a part of a gang that has just been granted.
+        allocations = await self._view.allocations.read(agent) if is_group else []
+        # This is the last wait before the pods are read, so no GPU is released that another has taken over.
+        await self._claim_growth.catch_up()
+        if not is_group:
             allocations = self._view.allocations.of(agent)
         if self._members.is_outdated(agent):
             # The cache lacks this controller's last write to a pod. Its arrival starts another run.
@@ -153,6 +156,8 @@ class PodScheduler:
             if (
                 not may_request
                 or needs.lacks_volume(agent, waiting)
+                or needs.lacks_claim(agent, waiting)
+                or waiting[0].charge.awaits_claim  # A ResourceQuota may refuse the claim.
                 or needs.lacks_peer(agent, waiting)
             ):
                 waiting = []

@@ -37,7 +37,7 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
-from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
+from raftalloc.integrations.kubernetes.placement.node_assignments import has_surplus_gpus, rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
@@ -68,6 +68,8 @@ SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
 UNSCHEDULABLE_SECONDS: Final = 1.0
 """An unschedulable pod keeps its node this long, since kube-scheduler's cache may be behind."""
+DEALLOCATION_SECONDS: Final = 15.0
+"""The same for a pod that lacks claimed GPUs, which Kubernetes frees only after their last pod has ended."""
 _CONFIRM_SECONDS: Final = 0.5
 _AVOIDED_MAX: Final = 64
 _RESIZABLE_KINDS: Final = ("cpu", "memory")
@@ -160,6 +162,7 @@ class Supervisor:
         is_shrunk = allocation.resources.get(POD_SLOTS) == smallest[POD_SLOTS]
         if has_providers and (is_shrunk or self._view.pins_pods):
             return
+        self._view.pods.refresh([pod.key])  # Another pod may take over a shared claim.
         await self._update_node(pod.node)
         # A draw from a reservation and a migrating allocation cannot shrink.
         if has_providers and not (allocation.reservation_id or allocation.replacement_id):
@@ -344,6 +347,8 @@ class Supervisor:
         if pod.problem:  # Its annotations are invalid, so keep the provider amounts as they are.
             wanted = provider_amounts | pod.node_resources
         if wanted == granted or allocation.node_id == UNPLACED:
+            if pod.claims and has_surplus_gpus(pod, allocation):
+                await rebind(self._view, allocation, UNPLACED, pod.node_resources)
             return None
         request = allocator_pb2.ResizeRequest(
             allocation_id=allocation.id,
@@ -416,7 +421,7 @@ class Supervisor:
         # Leaving would cost the pod its life, its reservation, or the room that victims are making.
         if self._view.pins_pods or allocation.reservation_id or pod.nominated == allocation.node_id:
             return self._bind_timeout
-        return UNSCHEDULABLE_SECONDS
+        return DEALLOCATION_SECONDS if pod.awaits_free_gpus else UNSCHEDULABLE_SECONDS
 
     def _report_end(self, pod: Pod, action: str, reason: str, message: str) -> None:
         self._actions[action] += 1
@@ -427,9 +432,11 @@ class Supervisor:
 def _amounts_in_use(pod: Pod, allocation: Allocation) -> dict[str, int]:
     """Return a pod's node amounts, without growth that is neither applied nor charged to its node."""
     is_moving = pod.node not in ("", allocation.node_id)
-    if is_moving and pod.actual is None:
-        return pod.node_resources  # It starts there with these.
     amounts = Counter(pod.node_resources)
+    for kind in pod.charge.resources:  # No pod is evicted because its claims were counted late.
+        amounts[kind] = min(amounts[kind], allocation.resources.get(kind, 0))
+    if is_moving and pod.actual is None:
+        return dict(+amounts)  # It starts there with these.
     actual = Counter(pod.actual)
     for kind in _RESIZABLE_KINDS:
         charged = 0 if is_moving else allocation.resources.get(kind, 0)

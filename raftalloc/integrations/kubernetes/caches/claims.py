@@ -1,0 +1,199 @@
+"""Follow the ResourceClaims and their templates, and add their GPUs to the pods.
+
+Of the pods that share a claim, only the *payer* is charged for it. Until one of them is past its gate,
+each must be granted the GPUs, or it could start beyond its quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.integrations.kubernetes.apiserver.api import Resource
+from raftalloc.integrations.kubernetes.apiserver.cache import Cache
+from raftalloc.integrations.kubernetes.caches.devices import RESOURCE_API, Devices
+from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, UNCERTAIN, UNCHARGED, Charge
+from raftalloc.integrations.kubernetes.model.claims import project_claim, project_claim_template
+from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
+from raftalloc.integrations.kubernetes.model.pods import with_charge
+from raftalloc.integrations.kubernetes.runtime.controller import run_components
+from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, unix_time
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable
+
+    from raftalloc.integrations.kubernetes.apiserver.api import Api
+    from raftalloc.integrations.kubernetes.model.claims import Claim, ClaimReference
+    from raftalloc.integrations.kubernetes.model.nodes import Node
+    from raftalloc.integrations.kubernetes.model.pods import Pod
+
+_REVIEW_SECONDS: Final = 0.5
+"""Changes that may concern any pod or Job are collected for this long."""
+_log = get_logger(__name__)
+
+
+class _User(NamedTuple):
+    """A pod that names a claim. The least is the payer.
+
+    Evicting the payer frees nothing while another user stays, so it is the hardest one to evict.
+    """
+
+    is_waiting: bool
+    is_unbound: bool
+    is_abandoned: bool
+    is_managed: bool
+    negated_rank: int
+    created: str
+    key: str
+
+
+def _to_user(pod: Pod) -> _User:
+    return _User(
+        is_waiting=not (pod.node or pod.allocation_id),
+        is_unbound=not pod.node,
+        is_abandoned=pod.is_abandoned(unix_time()),
+        is_managed=pod.is_managed,
+        negated_rank=-pod.rank,
+        created=pod.created,
+        key=pod.key,
+    )
+
+
+class Claims:
+    """Keeps `Pod.charge` current. If the resource API cannot be read, no claim is charged.
+
+    Attributes:
+        synced: Set once the pods and nodes have their GPUs, or the API is known to be unusable.
+    """
+
+    def __init__(self, api: Api, nodes: Cache[Node], pods: Cache[Pod]) -> None:
+        self.devices = Devices(api, nodes)
+        self.synced = asyncio.Event()
+        self._nodes = nodes
+        self._pods = pods
+        self._claims = Cache(api, Resource(RESOURCE_API, "resourceclaims"), project_claim)
+        self._templates = Cache(
+            api, Resource(RESOURCE_API, "resourceclaimtemplates"), project_claim_template
+        )
+        self._users: dict[str, dict[str, _User]] = {}
+        """By the claim's key and then the pod's."""
+        self._payers: dict[str, _User] = {}
+        self._listeners: list[Callable[[], None]] = []
+        self._reviews = WorkQueue("claims", self._review)  # Its only key is "".
+        pods.amend = self._amend_pod
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Call `listener` when the charge of a pod that does not exist yet may have changed."""
+        self._listeners.append(listener)
+
+    async def run(self) -> None:
+        caches = (self.devices.classes, self.devices.slices, self._templates, self._claims)
+        missing = [cache.plural for cache in caches if not await cache.try_list()]
+        if missing:
+            _log.warning(
+                "GPUs from resource claims are not counted",
+                missing=", ".join(missing),
+                remedy="allow list and watch on these in resource.k8s.io/v1, then restart",
+            )
+            self.synced.set()
+            return
+        self.devices.enable()
+        await self._review("")
+        self._claims.subscribe(self._on_claim)
+        self._nodes.subscribe(self._on_node)
+        for cache in (self.devices.classes, self.devices.slices, self._templates):
+            cache.subscribe(self._schedule_review)
+        self.synced.set()
+        await run_components([*caches, self._reviews])
+
+    def _schedule_review(self, *_change: object) -> None:
+        self._reviews.add_after("", _REVIEW_SECONDS)
+
+    async def _review(self, _key: str) -> None:
+        self._pods.refresh([key for key, pod in self._pods.items.items() if pod.claims])
+        for listener in self._listeners:
+            listener()
+
+    def _on_node(self, _key: str, old: Node | None, new: Node | None) -> None:
+        if any(node and node.cards for node in (old, new)):
+            self._schedule_review()
+
+    def _on_claim(self, key: str, old: Claim | None, new: Claim | None) -> None:
+        self._pods.refresh(self._users.get(key, ()))
+        if any(claim and not claim.is_generated for claim in (old, new)):
+            self._schedule_review()  # A Job may name it.
+
+    def _amend_pod(self, key: str, pod: Pod | None) -> Pod | None:
+        old = self._pods.items.get(key)
+        if not ((old and old.claims) or (pod and pod.claims)):
+            return pod
+        users: dict[str, _User | None] = dict.fromkeys(_claim_keys(old) if old else ())
+        if pod and not pod.has_succeeded:
+            users.update(dict.fromkeys(_claim_keys(pod), _to_user(pod)))
+        changed = [claim for claim, user in users.items() if self._set_user(claim, key, user)]
+        for claim in changed:
+            self._pods.refresh(self._users.get(claim, {}).keys() - {key})
+        return pod and self.charge(pod)
+
+    def _set_user(self, claim: str, pod_key: str, user: _User | None) -> bool:
+        """Record or remove a user of a claim. Return whether that has changed the payer."""
+        if self._users.get(claim, {}).get(pod_key) == user:
+            return False
+        users = self._users.setdefault(claim, {})
+        if user:
+            users[pod_key] = user
+        else:
+            del users[pod_key]
+        previous = self._payers.pop(claim, None)
+        if users:
+            self._payers[claim] = min(users.values())
+        else:
+            del self._users[claim]
+        return self._payers.get(claim) != previous
+
+    def charge(self, pod: Pod, paid: Container[str] = ()) -> Pod:
+        """Return a pod with the GPUs of its claims, except for the claims in `paid`."""
+        if not pod.claims:
+            return pod
+        if not self.devices.is_enabled:
+            return with_charge(pod, UNCHARGED)
+        parts = (self._measure(pod, reference, paid) for reference in pod.claims)
+        return with_charge(pod, sum(parts, NO_CHARGE))
+
+    def charge_together(self, pods: Iterable[Pod]) -> list[Pod]:
+        """Charge each claim to only the first of some pods that all start together."""
+        paid: set[str] = set()
+        charged = []
+        for pod in pods:
+            charged.append(self.charge(pod, paid))
+            paid.update(_claim_keys(pod))
+        return charged
+
+    def _measure(self, pod: Pod, reference: ClaimReference, paid: Container[str]) -> Charge:
+        created = self._claims.items.get(reference.claim)
+        claim = created or self._templates.items.get(reference.template)
+        if claim is None or (claim.is_deleting and pod.gated):
+            return Charge(problem=_describe_missing(reference))
+        charge = self.devices.measure(claim, pod.claim_selector)
+        if not (created or isinstance(pod, ExpectedPod)):
+            return charge + Charge(awaits_claim=True)
+        if charge.problem or not charge.resources:
+            return charge
+        if reference.claim in paid:
+            return UNCERTAIN
+        payer = self._payers.get(reference.claim)
+        if payer is None or payer.key == pod.key:
+            return charge
+        # It must run wherever the payer does, so only the payer may preempt.
+        return charge + UNCERTAIN if payer.is_waiting else UNCERTAIN
+
+
+def _claim_keys(pod: Pod) -> list[str]:
+    return [reference.claim for reference in pod.claims if reference.claim]
+
+
+def _describe_missing(reference: ClaimReference) -> str:
+    kind = "ResourceClaim" if reference.claim else "ResourceClaimTemplate"
+    name = (reference.claim or reference.template).partition("/")[2]
+    return f"{kind} {name} is missing or being deleted; create it"

@@ -1,0 +1,90 @@
+"""Random work with claims, checked against the claims' statuses, which kube-scheduler writes."""
+
+import os
+from random import Random  # noqa: TID251
+
+import pytest
+
+from tests.integrations.kubernetes.gpus import ONE, TWO
+from tests.integrations.kubernetes.jobs import queue_job, terminating
+from tools.support.kubernetes import devices
+from tools.support.kubernetes.plane import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.heavy]
+
+STEPS = 60
+STEPS_PER_RESTART = 20
+STEPS_PER_CHECK = 3
+
+
+def count_held(site):
+    """Count the devices of the claims whose pods were bound both before and after these were read.
+
+    A claim keeps its devices for a moment after its last pod has ended.
+    """
+
+    def bound_uids():
+        pods = site.pods()
+        return {pods[name]["metadata"]["uid"] for name in site.placed(pods)}
+
+    before = bound_uids()
+    claims = site.plane.get(f"{devices.API}/namespaces/{site.namespace}/resourceclaims")["items"]
+    bound = before & bound_uids()
+    return sum(
+        len(claim["status"]["allocation"]["devices"]["results"])
+        for claim in claims
+        if any(user["uid"] in bound for user in claim["status"].get("reservedFor", ()))
+    )
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("limit", [4, 6], ids=["short-of-quota", "short-of-gpus"])
+def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
+    random = Random(f"{limit}/{os.environ.get('CLAIMS_SEED', '')}")
+    gpus.add_node("A100", "A100", "A100", cpu=100)
+    gpus.add_node("A100", "T4", "T4", cpu=100)
+    gpus.limit(limit)
+    specs = [
+        ONE,
+        ONE,
+        TWO,
+        gpus.add_template("either", devices.first_of(2, 1)),
+        gpus.add_claim("small", devices.request(1)),
+        gpus.add_claim("large", devices.request(2)),
+    ]
+
+    def has_converged():
+        held = count_held(site)
+        assert held <= limit
+        site.remove(*terminating(site))
+        # A pod that kube-scheduler cannot place keeps its quota, but is charged for no card.
+        on_nodes = (each for each in site.allocations() if each.node_id in site.nodes)
+        charged = sum(each.resources.get("gpu", 0) for each in on_nodes) / 1000
+        return held == gpus.claimed() == charged == len(gpus.used_models())
+
+    for step in range(1, STEPS + 1):
+        is_restarting = step % STEPS_PER_RESTART == 0
+        if is_restarting:
+            site.system.kill_controller()
+        priority = random.choice(["test-low", "test-low", "", "test-critical"])
+        spec = random.choice(specs) | {"priorityClassName": priority}
+        action = random.choice(["pod", "pod", "job", "end", "end", "end"])
+        if action == "end" and (running := sorted(site.placed())):
+            site.set_phase(random.choice(running), "Succeeded")
+        elif action == "job":
+            queue_job(site, f"job-{step}", 2, pod=spec)
+        else:
+            site.add_pod(f"pod-{step}", **spec)
+        if is_restarting:
+            site.system.start()
+        if step % STEPS_PER_CHECK == 0:
+            eventually(has_converged, interval=0.3)
+
+    def has_drained():
+        if has_converged():
+            for name in site.placed():
+                site.set_phase(name, "Succeeded")
+        return not site.allocations()
+
+    eventually(has_drained, 300, interval=0.3)
+    assert site.logged("Preempting")
