@@ -35,6 +35,9 @@ def setup_sections(source: Source, values: Mapping[str, Any]) -> dict[str, Secti
         found["roles"] = file.child("roles").child("custom")
     if role := values.get("default_role"):
         found["default_role"] = Section("", {"role": role}, ("default_role",), source)
+    for name in ("former_principals", "revoked_certificates"):
+        if items := values.get(name):
+            found[name] = Section("", {"items": items}, (name,), source)
     return found
 
 

@@ -17,7 +17,7 @@ from raftalloc.config.writer import to_yaml
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.evolve.throttle import apply_throttle_event
-from raftalloc.core.model.cluster.access import LEGACY, NO_ROLE
+from raftalloc.core.model.cluster.access import LEGACY
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, RegisterNode, SwitchRules
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
@@ -148,7 +148,5 @@ def _access_settings(tables: Access) -> Iterator[tuple[str, object]]:
     yield "limits of principals", tables.limits
     yield "the role of unbound principals", tables.default_role or LEGACY
     former = {principal for principal, bindings in tables.bindings.items() if not bindings}
-    if former and tables.default_role != NO_ROLE:
-        yield "principals whose last binding was removed", former
-    if tables.revoked:
-        yield "revoked certificates", tables.revoked
+    yield "former principals", former
+    yield "revoked certificates", tables.revoked

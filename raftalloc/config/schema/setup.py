@@ -202,6 +202,15 @@ class PrincipalLimits(Table):
     calls_per_second: Count = 0
 
 
+class RevokedCertificate(Table):
+    """A certificate that the cluster refuses."""
+
+    serial: str = Field(
+        description="In hexadecimal, and quoted so that it is not read as a number."
+    )
+    reason: Text = ""
+
+
 class Prices(Table):
     """The prices of resources and API tokens."""
 
@@ -237,3 +246,7 @@ class Setup(Table):
         "", description="The role of certificates without a binding, or `none`."
     )
     principal_limits: ByName[PrincipalLimits] = Field(default={})
+    former_principals: Texts = Field(
+        default=[], description="Principals without a binding that do not get the default role."
+    )
+    revoked_certificates: list[RevokedCertificate] = Field(default=[])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -239,18 +238,6 @@ class PrincipalLimitHandler(PerObjectHandler[pb.PrincipalLimits]):
             {key.name: value for key, value in limits.ListFields() if key.name != "principal"},
             limits,
         )
-
-
-def describe_lost_denials(listing: pb.ListAccessResponse) -> Iterator[str]:
-    """Warn of the callers that a cluster denies, and that a file cannot."""
-    if listing.former_principals and listing.default_role != access.NO_ROLE:
-        names = textwrap.shorten(", ".join(listing.former_principals), 200)
-        yield (
-            f"left out the principals whose last binding was removed ({names}), to whose certificates a new cluster "
-            f"would give the role {listing.default_role}; bind every caller, and write `default_role: none`"
-        )
-    if listing.revoked_certificates:
-        yield "left out the revoked certificates; revoke them again in a new cluster that trusts the same CA"
 
 
 def _check_role(entry: Entry[Any], context: Context) -> None:

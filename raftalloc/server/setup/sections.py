@@ -13,6 +13,7 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Forbidden, RaftallocError
 from raftalloc.server.setup import (
     access,
+    denials,
     nodes,
     pools,
     prices,
@@ -37,6 +38,8 @@ def create_handlers() -> list[Handler[Any]]:
         reservations.ReservationHandler(),
         access.RoleHandler(),
         access.BindingHandler(),
+        denials.RevocationHandler(),
+        denials.FormerPrincipalHandler(),
         access.DefaultRoleHandler(),
         access.PrincipalLimitHandler(),
     ]
@@ -63,9 +66,6 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
         document |= handler.export(
             {name: entries[name] for name in sorted(entries) if entries[name].is_declared}
         )
-    if access.BindingHandler.section in document:
-        for warning in access.describe_lost_denials(await client.access.list_access()):
-            warn(warning)
     if failures:
         cause = next(iter(failures.values()))
         if not document:

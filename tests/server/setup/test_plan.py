@@ -187,3 +187,12 @@ def test_the_examples_of_the_guide_apply(manager, path):
     text = "".join(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL))
     assert "create reservations.audit/nightly" in apply_text(manager, path, text)
     assert apply_text(manager, path, text) == []
+
+
+def test_denials_are_applied_once_and_never_pruned(manager, path):
+    text = "former_principals: [bob]\nrevoked_certificates: [{serial: '0A:B1'}]"
+    created = ["create revoked_certificates.ab1", "create former_principals.bob"]
+    assert apply_text(manager, path, text) == created
+    assert apply_text(manager, path, text) == []
+    other = text.replace("bob", "eve")
+    assert apply_text(manager, path, other, prune=True) == ["create former_principals.eve"]

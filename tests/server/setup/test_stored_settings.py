@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftalloc.core.model.cluster.access import Bind, Unbind
+from raftalloc.core.model.cluster.access import Bind, RevokeCertificate, Unbind
 from raftalloc.core.model.commands import HIGH, SetQueue
 from raftalloc.core.state.queue.pending import FAIR_TREE_ORDERS
-from raftalloc.server.setup import access, rate_limits
+from raftalloc.server.setup import rate_limits
 from raftalloc.server.setup.handler import without_empty
 from tests.core.support.harness import Harness
 from tests.core.throttle.harness import ThrottleHarness, rate
@@ -27,9 +27,10 @@ def test_fair_tree_without_a_half_life_is_kept(order):
     check_round_trip(Harness(SetQueue(order=order, half_life_ms=0)).state)
 
 
-def test_export_warns_of_a_principal_that_would_regain_the_default_role(monkeypatch):
-    state = Harness(Bind("former", "agent", "", "", HIGH), Unbind("former")).state
-    check_round_trip(state)
-    monkeypatch.setattr(access, "describe_lost_denials", lambda _: ())
-    with pytest.raises(AssertionError, match="former"):
-        check_round_trip(state)
+def test_former_principal_does_not_regain_the_default_role():
+    check_round_trip(Harness(Bind("former", "agent", "", "", HIGH), Unbind("former")).state)
+
+
+@pytest.mark.parametrize("serial", ["ab12", "1234", "1e5"])
+def test_certificate_stays_revoked(serial):
+    check_round_trip(Harness(RevokeCertificate(serial, "stolen")).state)
