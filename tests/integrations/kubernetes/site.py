@@ -35,6 +35,11 @@ def cli(system, line):
     assert result.exit_code == 0, result.output
 
 
+def is_unschedulable(pod):
+    conditions = pod["status"].get("conditions", ())
+    return any(condition.get("reason") == "Unschedulable" for condition in conditions)
+
+
 class Site:
     """One test's namespace and nodes. Its pods select only these nodes."""
 

@@ -7,8 +7,8 @@ import pytest
 
 from raftalloc.api.v1.types_pb2 import PRIORITY_MEDIUM
 from tests.integrations.kubernetes.chart import CHART
-from tests.integrations.kubernetes.jobs import queue_job, terminating
-from tests.integrations.kubernetes.site import PRIORITY_CLASSES, Site
+from tests.integrations.kubernetes.jobs import job_path, queue_job, terminating
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES, Site, is_unschedulable
 from tests.marks import skip_or_fail
 from tools.support import releases
 from tools.support.kubernetes.plane import eventually
@@ -42,7 +42,11 @@ class Release(Site):
 
     def finish_jobs(self):
         for name, pod in self.pods().items():
-            if "job-name" in pod["metadata"]["labels"] and pod["status"]["phase"] == "Pending":
+            # A pod that ends while kube-scheduler binds it stays in that scheduler's cache for good,
+            # where it takes CPU and looks like a victim.
+            is_scheduled = "nodeName" in pod["spec"] or is_unschedulable(pod)
+            is_pending = pod["status"]["phase"] == "Pending"
+            if "job-name" in pod["metadata"]["labels"] and is_pending and is_scheduled:
                 # Helm may have deleted the pod meanwhile.
                 self.plane.http.patch(
                     f"{self.path}/pods/{name}/status",
@@ -64,9 +68,9 @@ class Release(Site):
     def await_services(self):
         def is_placed():
             self.finish_jobs()
-            pods = self.pods()
-            labels = (pods[name]["metadata"]["labels"] for name in self.placed(pods))
-            return ["job-name" in each for each in labels] == [False] * SERVICE_PODS
+            jobs = self.plane.get(job_path(self))["items"]
+            have_jobs_ended = all(job["status"].get("succeeded") for job in jobs)
+            return have_jobs_ended and len(self.placed()) == SERVICE_PODS
 
         eventually(is_placed)
 

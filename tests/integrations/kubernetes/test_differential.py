@@ -16,7 +16,7 @@ import pytest
 
 from raftalloc.integrations.kubernetes.model.naming import QUEUE_LABEL
 from tests.integrations.kubernetes.manifests import FPGA, PRIORITIES, SCENARIOS
-from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli, is_unschedulable
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import eventually, node_body
@@ -30,11 +30,6 @@ RUNNING = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"
 # kube-scheduler can repeat a preemption before its cache shows the first victim as terminating.
 # It breaks ties by start time, so without distinct ones it would choose another victim each time.
 START_TIMES = (datetime.fromtimestamp(each, UTC).isoformat() for each in count(1_700_000_000))
-
-
-def is_unschedulable(pod):
-    conditions = pod["status"].get("conditions", ())
-    return any(condition.get("reason") == "Unschedulable" for condition in conditions)
 
 
 class Run:
