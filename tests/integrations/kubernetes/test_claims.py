@@ -6,11 +6,13 @@ from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
 from tests.integrations.kubernetes.gpus import ONE, TWO
 from tests.integrations.kubernetes.jobs import (
     finish,
+    label_job,
     queue_job,
     running_jobs,
     set_quota_owner,
     terminating,
 )
+from tests.integrations.kubernetes.manifests import MOUNT, ZONE, volume
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.devices import NVIDIA, gpu, request
 from tools.support.kubernetes.plane import container, eventually
@@ -225,6 +227,34 @@ def test_job_starts_whole_and_an_urgent_one_preempts_it(site, gpus):
     queue_job(site, "urgent", 1, pod=TWO | URGENT)
     eventually(lambda: site.remove(*terminating(site)) or running_jobs(site) == {"urgent"})
     gpus.await_charge(2)
+
+
+def test_pod_preempts_once_its_volume_works_on_every_node_with_gpus(site, gpus):
+    gpus.add_node("A100", labels={ZONE: "a"})
+    elsewhere = gpus.add_node("A100", labels={ZONE: "b"})
+    start(site, "near", select={ZONE: "a"}, **ONE)
+    start(site, "far", priorityClassName="test-low", **ONE)
+    for each in volume("a"):
+        site.create(*each)
+    site.add_pod("urgent", **ONE, **URGENT, **MOUNT)
+    site.await_event("urgent", "Queued")
+    site.add_pod("later", priorityClassName="test-low", **ONE)
+    site.await_event("later", "Queued")
+    assert not site.logged("Preempting")
+    site.plane.patch(f"api/v1/nodes/{elsewhere}", {"metadata": {"labels": {ZONE: "a"}}})
+    eventually(
+        lambda: site.remove(*terminating(site)) or site.placed().keys() == {"near", "urgent"}
+    )
+    site.plane.delete(f"api/v1/persistentvolumes/{site.namespace}")
+
+
+def test_labelled_job_preempts_by_its_class(site, gpus):
+    gpus.add_node("A100")
+    start(site, "low", priorityClassName="test-low", **ONE)
+    queue_job(site, "labelled", 1, pod=devices.from_template("late"))
+    label_job(site, "labelled", "critical")
+    gpus.add_template("late", request())
+    eventually(lambda: site.remove(*terminating(site)) or running_jobs(site) == {"labelled"})
 
 
 def test_old_role_counts_no_claim_and_the_new_one_charges_running_pods(site, gpus):

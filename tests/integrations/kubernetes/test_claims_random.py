@@ -1,7 +1,10 @@
-"""Random work with claims, checked against the claims' statuses, which kube-scheduler writes."""
+"""Random work with claims, checked against the claims' statuses, which kube-scheduler writes.
+
+Set CLAIMS_SEED for another sequence.
+"""
 
 import os
-from random import Random  # noqa: TID251
+from random import Random  # noqa: TID251 - seeded
 
 import pytest
 

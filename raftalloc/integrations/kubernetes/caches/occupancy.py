@@ -68,6 +68,9 @@ class Occupancy:
 
     def is_constrained(self, pod: Pod) -> bool:
         """Return whether a gated pod is subject to rules that raftalloc does not model."""
+        return bool(pod.gated and pod.gated.volume_claims) or self.has_rules_besides_volumes(pod)
+
+    def has_rules_besides_volumes(self, pod: Pod) -> bool:
         if pod.gated is None:
             return False
         has_device_rules = pod.charge.is_uncertain or pod.charge.has_uncharged

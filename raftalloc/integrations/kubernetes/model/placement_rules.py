@@ -33,11 +33,15 @@ class PodSelector(NamedTuple):
 
 
 def has_constraints(spec: Object) -> bool:
-    """Return whether a node may refuse the pod for a reason that raftalloc does not model."""
+    """Return whether a node may refuse the pod for a reason that raftalloc does not model.
+
+    Its `volume_claims` are not considered.
+    """
+    volumes = (each for each in spec.get("volumes", ()) if "persistentVolumeClaim" not in each)
     return bool(
         has_pod_rules(spec)
         or spec.get("schedulerName", DEFAULT_SCHEDULER) != DEFAULT_SCHEDULER
-        or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
+        or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in volumes)
     )
 
 

@@ -83,7 +83,7 @@ class Gated:
         affinity_terms: The terms of the required node affinity, as written.
         gpu_resource: The GPU resource that the pod requests, or else the driver that it claims from, or "".
         preferred_terms: The terms of the preferred node affinity, as written.
-        has_constraints: Whether it has hard rules that raftalloc does not model.
+        has_constraints: Whether it has hard rules that raftalloc does not model, besides `volume_claims`.
         has_pod_rules: Whether some of those depend on the other pods of a node.
         has_preferences: Whether it ranks nodes by soft rules.
         volume_claims: The names of its PersistentVolumeClaims.

@@ -17,6 +17,9 @@ a high-priority request would wait forever. After the handover, kube-scheduler p
 pod that has them is *constrained*. So is one whose Job has a priority label, since its ordinary request
 never preempts either. An option is *hidden* if raftalloc could not grant the same.
 
+kube-scheduler does not preempt for GPUs from resource claims. If a constrained pod needs that, and its
+rules exclude no node, it is approved for an ordinary request that preempts.
+
 `watch` notes a blocked agent (a pod or group). A periodic *sweep* finds a reason, checks the quota,
 stores an `Approval`, and has the request resubmitted with it. Nothing is handed over before rules
 version 3, while pods are pinned to their granted nodes.
@@ -68,13 +71,13 @@ _PROTECTIONS: Final = ("min_run", "hourly_cap")
 
 @dataclass(slots=True)
 class Approval:
-    """Permission for an unplaced request.
+    """Permission for an unplaced request or, if it `keeps_node`, for an ordinary one that preempts.
 
     Attributes:
         reason: The cause to report in the pod's event.
         nodes: The node that each pod is expected on, if any.
         barred: The nodes on which the pods would preempt, although preemption is off.
-        must_preempt: Whether the handover is only useful if the request preempts for quota.
+        must_preempt: Whether the handover is only useful if the request preempts.
         unknown_kinds: The kinds to leave out, because no node or quota has named them yet.
     """
 
@@ -83,19 +86,20 @@ class Approval:
     nodes: Sequence[str] = ()
     barred: Sequence[str] = ()
     must_preempt: bool = False
+    keeps_node: bool = False
     unknown_kinds: list[str] = field(default_factory=list)
     made_at: float = field(default_factory=monotonic)
 
     def apply(self, request: AllocateRequest) -> AllocateRequest:
-        """Turn an ordinary request into an unplaced one, in place, and return it."""
-        request.terms.unplaced = True
+        """Turn an ordinary request into the approved one, in place, and return it."""
+        request.terms.unplaced = not self.keeps_node
         request.priority = class_priority(self.pods)
         if minimum := request.terms.gang_min:
             # The approval covers only an elastic Job's essential pods. The others follow singly.
             request.count = minimum
             request.gang = minimum > 1
             request.terms.gang_min = 0
-        # The ordinary request of a constrained pod never preempts. This one may, but only for quota.
+        # The ordinary request of a constrained pod never preempts. An unplaced one may, for quota.
         request.terms.non_preempting = not requirements(self.pods[0]).may_preempt
         # Quota is of no use to a pod whose claims no device may match.
         request.terms.non_preempting |= any(pod.charge.is_uncertain for pod in self.pods)
@@ -247,7 +251,8 @@ class Handover:
         is_constrained = any(map(self._view.occupancy.is_constrained, pods))
         is_constrained |= any(map(self._view.jobs.is_labelled, pods))
         # Everything about the pods that the review depends on.
-        key = is_constrained, bool(pods[0].group), pods[0].scheduler, *map(shape, pods)
+        volumes = self._find_checkable_volumes(pods)
+        key = is_constrained, volumes, bool(pods[0].group), pods[0].scheduler, *map(shape, pods)
         async with self._lock:
             if self._view.pins_pods or key in self._declined or agent in self.approvals:
                 return False
@@ -262,7 +267,7 @@ class Handover:
     async def _find_reason(
         self, agent: str, pods: Sequence[Pod], *, is_constrained: bool
     ) -> Approval | None:
-        """Return an approval for the first of the module's four reasons that applies, ignoring quota."""
+        """Return an approval for the first of the module's reasons that applies, ignoring quota."""
         view = self._view
         first = pods[0]
         restrictions = await view.restrictions.read(first.namespace)
@@ -276,6 +281,10 @@ class Handover:
             if await self._may_take_victims(agent, pods, options):
                 return Approval(pods, "kube-scheduler may preempt for the pod", nodes)
             return None
+        if is_constrained and not options and await self._can_use_any_gpu_node(pods):
+            approval = Approval(pods, "", must_preempt=True, keeps_node=True)
+            if await self._has_quota(agent, approval):
+                return approval
         fits_nowhere = not options or (has_victims and not self._preempts)
         if fits_nowhere and self._has_headroom(pods):
             barred = []
@@ -288,6 +297,32 @@ class Handover:
         if is_constrained and may_preempt_for_quota:
             return Approval(pods, "kube-scheduler chooses the node", nodes, must_preempt=True)
         return None
+
+    def _find_checkable_volumes(self, pods: Sequence[Pod]) -> frozenset[str] | None:
+        """Return the pods' volume claims, if they may claim GPUs and have no other unmodelled rule."""
+        view = self._view
+        needs_gpu = any(requirements(pod).gpu_resource for pod in pods)
+        if not (needs_gpu and view.claims.devices.gpu_classes):
+            return None
+        if any(map(view.occupancy.has_rules_besides_volumes, pods)):
+            return None
+        names = (name for pod in pods for name in requirements(pod).volume_claims)
+        return frozenset(f"{pods[0].namespace}/{name}" for name in names)
+
+    async def _can_use_any_gpu_node(self, pods: Sequence[Pod]) -> bool:
+        """Return whether pods get GPUs from slices, and could run wherever raftalloc makes room."""
+        view = self._view
+        volumes = self._find_checkable_volumes(pods)
+        if volumes is None:
+            return False
+        specs = {shape(pod): requirements(pod) for pod in pods}.values()
+        nodes = [node for node in view.nodes.items.values() if any(map(node.accepts, specs))]
+        if not any(node.cards for node in nodes):
+            return False
+        for key in volumes:
+            if not await view.volumes.is_usable_on(key, nodes):
+                return False
+        return True
 
     async def _may_take_victims(
         self, agent: str, pods: Sequence[Pod], options: Sequence[Option]
@@ -320,7 +355,7 @@ class Handover:
         return sorted({option.node for option in options if option.victims})
 
     async def _has_quota(self, agent: str, approval: Approval) -> bool:
-        """Return whether the unplaced request would start now, or after preempting for quota."""
+        """Return whether the approved request would start now, or after preempting."""
         demand = build_demand(approval.pods, has_roles=True)
         request = approval.apply(build_request(self._view, agent, demand))
         explain_request = ExplainRequest(request=request, without_estimate=True)
