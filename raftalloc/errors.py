@@ -23,7 +23,6 @@ and violated invariants are assertion failures that stop the replica.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -193,12 +192,6 @@ class Compacted(RaftallocError):
         if restored:
             message = (
                 f"index {asked_index} was lost in a restore; the log continues at {lowest_index}"
-            )
-        elif kept_from_ms:
-            start = datetime.fromtimestamp(kept_from_ms / 1000, UTC)
-            message = (
-                f"past states are kept only from {start:%Y-%m-%dT%H:%M:%S}.{kept_from_ms % 1000:03}Z; "
-                f"the oldest available index is {lowest_index}"
             )
         super().__init__(message)
         self.kept_from_ms = kept_from_ms

@@ -124,8 +124,11 @@ def remedy_for(error: RaftallocError) -> str:
     if remedy := getattr(error, "remedy", ""):
         return spell_wait(str(remedy), "add `--wait 10m`")
     if isinstance(error, Compacted) and error.kept_from_ms:
-        command = f"raftalloc audit log --until {csv_time(error.kept_from_ms)}"
-        return f"use that time or a later one; if the cluster has an archive, `{command}` lists the earlier records"
+        start = csv_time(error.kept_from_ms)
+        return (
+            f"past states are kept only from {start}; if the cluster has an archive, "
+            f"`raftalloc audit log --until {start}` lists the earlier records"
+        )
     return next((text for kind, text in _DEFAULT_REMEDIES if isinstance(error, kind)), "")
 
 
