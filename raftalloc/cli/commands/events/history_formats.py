@@ -28,6 +28,7 @@ CSV_COLUMNS: Final = (
     "allocation_id", "agent_id", "agent_type", "workflow_id", "node_id", "resources", "waited_ms",
     "granted", "ended", "end_reason", "index", "from", "to", "complete_from", "preempted",
     "complete", "priority", "principal", "quota", "gpu_cards", "size_known", "billed_ms",
+    "allocation_granted", "allocation_ended",
 )  # fmt: skip
 """An `amount.KIND` and a `unit_hours.KIND` column for each kind follow."""
 
@@ -95,6 +96,8 @@ def _csv_cells(row: Row, period: Period) -> dict[str, object]:
         "gpu_cards": " ".join(sorted(period.devices, key=int)),
         "size_known": str(period.known).lower(),
         "billed_ms": period.billed_ms if period.known else "",
+        "allocation_granted": output.csv_time(row.granted_ms),
+        "allocation_ended": output.csv_time(row.ended_ms),
     }
     for kind, amount in period.resources.items():
         cells[f"amount.{kind}"] = format_quantity(kind, amount)
@@ -119,7 +122,7 @@ def print_table(response: events_pb2.HistoryResponse) -> None:
 def _table_cells(row: Row, period: Period) -> tuple[str, ...]:
     held = period if period.known else row
     end_reason = period.end_reason or "-"
-    if _was_preempted(row, period) and end_reason != "PREEMPTED":
+    if row.preempted and period.end_reason == row.end_reason != "PREEMPTED":
         end_reason += " (preempted)"
     return (
         str(row.allocation_id),
@@ -146,11 +149,10 @@ def _describe_coverage(response: events_pb2.HistoryResponse) -> str:
 
 
 def _waited_ms(row: Row, period: Period) -> int:
-    """Count the wait once, in the allocation's first period."""
-    return row.waited_ms if period.start_ms == row.granted_ms else 0
+    """Count the wait once, in the first of the allocation's listed periods."""
+    return row.waited_ms if period == periods_of(row)[0] else 0
 
 
 def _was_preempted(row: Row, period: Period) -> bool:
-    """Count a preemption once, in the allocation's last period."""
-    is_last = period.end_reason == row.end_reason
-    return is_last and (row.preempted or row.end_reason == "PREEMPTED")
+    """Count a preemption once, in the last of the allocation's listed periods."""
+    return (row.preempted or row.end_reason == "PREEMPTED") and period == periods_of(row)[-1]

@@ -7,6 +7,8 @@ from fractions import Fraction
 
 import pytest
 
+from raftalloc.api.v1.events_pb2 import HistoryResponse
+from raftalloc.cli.commands.events.history_formats import CsvExport
 from raftalloc.cli.output import Exit
 
 
@@ -59,3 +61,18 @@ def test_cancelled_request_says_that_it_never_ran_and_why_it_waited(cli):
     assert "etl_1 holds 1" in explanation
     suggested = re.search(r"`raftalloc (explain .*)`", explanation)[1]
     assert "the request must wait" in cli(suggested, Exit.FAILURE).stdout
+
+
+def test_csv_of_a_middle_period_keeps_the_facts_of_the_whole_allocation(capsys):
+    row = HistoryResponse.Row(
+        granted_ms=1_000, ended_ms=9_000, waited_ms=70, end_reason="PREEMPTED"
+    )
+    row.periods.add(start_ms=3_000, end_ms=5_000, known=True, end_reason="RESIZED")
+    export = CsvExport(io.StringIO())
+    export.add([row])
+    export.print(HistoryResponse(from_ms=3_500, to_ms=4_000))
+    (cells,) = csv.DictReader(io.StringIO(capsys.readouterr().out))
+    assert cells["waited_ms"] == "70"
+    assert cells["preempted"] == "true"
+    assert cells["allocation_granted"].startswith("1970-01-01T00:00:01")
+    assert cells["allocation_ended"].startswith("1970-01-01T00:00:09")
