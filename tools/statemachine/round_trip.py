@@ -16,16 +16,13 @@ from raftalloc.config import load_config
 from raftalloc.config.writer import to_yaml
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.evolve.throttle import apply_throttle_event
-from raftalloc.core.model.cluster.access import LEGACY
+from raftalloc.core.model.cluster.access import LEGACY, LOCAL
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, RegisterNode, SwitchRules
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
-from raftalloc.core.model.throttling.throttle import quota_of
-from raftalloc.core.model.throttling.throttle_events import RateLimitDeleted
-from raftalloc.core.state.access import Access
-from raftalloc.core.state.root import State
+from raftalloc.core.state.quotas.tenancy import was_deleted
+from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.setup.plan import Plan
 from raftalloc.server.setup.sections import export_setup
 from tools.statemachine.served_state import ServedState
@@ -37,7 +34,6 @@ def check_round_trip(state: State) -> None:
     """Raise AssertionError if export and apply lose or change a setting without saying so."""
     source = decode_state(encode_state(state))
     _fit_quotas_to_api(source)
-    _drop_undeclared_limits(source)
     target = _empty_cluster(source)
     document, notices = asyncio.run(_export(source))
     with TemporaryDirectory() as directory:
@@ -80,17 +76,9 @@ def _fit_quotas_to_api(state: State) -> None:
         state.quotas.specs[row] = replace(spec, adjustments=adjustments, max_duration_ms=max_ms)
 
 
-def _drop_undeclared_limits(state: State) -> None:
-    """Drop the rate limits of deleted and implicit quotas, for which `apply` rejects the whole file."""
-    declared = {"", *(state.quotas.names[row] for row in state.quotas.configured_rows())}
-    for name, provider in state.throttle.providers.items():
-        for scope in [each for each in provider.configured if quota_of(each) not in declared]:
-            apply_throttle_event(state, RateLimitDeleted(name, scope))
-
-
 def _empty_cluster(source: State) -> State:
     """Return a cluster with only what a file does not declare: nodes that register themselves, and their kinds."""
-    commands: list[Command] = [SwitchRules(source.rules_version)]
+    commands: list[Command] = [SwitchRules(RULES_VERSION)]
     for kind in filter(is_custom_kind, source.kinds.names):
         is_provider = source.kinds.scope(kind) == PROVIDER
         commands.append(RegisterNode(f"with-{kind}", is_provider, ((kind, 1_000),)))
@@ -105,7 +93,7 @@ def _empty_cluster(source: State) -> State:
 
 
 def _stored_settings(state: State) -> Iterator[tuple[str, object]]:
-    """Yield each object's name and record, without the fields that only tell when or by whom it was made."""
+    """Yield each object's name and record, without the fields that only tell when it was made."""
     yield "queue", state.queue.settings
     yield "prices", state.prices
     quotas = state.quotas
@@ -126,27 +114,24 @@ def _stored_settings(state: State) -> Iterator[tuple[str, object]]:
     for name, pool in state.pools.by_name.items():
         yield f"pool {name}", replace(pool, version=0)
     for template in state.templates.by_id.values():
-        event = replace(
-            template.event,
-            reservation_id=0,
-            principal="",
-            tenant="",
-            expires_ms=0,
-            limited_protection=False,
-        )
+        # The tenant follows from the owner's bindings at the time, and the expiry from `wait_ms`.
+        owner = template.event.principal or LOCAL
+        event = replace(template.event, reservation_id=0, principal=owner, tenant="", expires_ms=0)
         if not (event.duration_ms or event.shared_with):  # The API's default for a standing one.
             event = replace(event, shared_with=(event.agent_type,))
         if event.name:
             yield f"{event.agent_type}/{event.name}", event
-    yield from _access_settings(state.access)
+    yield from _access_settings(state)
 
 
-def _access_settings(tables: Access) -> Iterator[tuple[str, object]]:
+def _access_settings(state: State) -> Iterator[tuple[str, object]]:
+    tables = state.access
+    usable = [each for each in tables.all_bindings() if not was_deleted(state, each.quota)]
     # A binding from before rules 3 becomes strict, which only denies more.
-    yield "bindings", {replace(binding, strict=True) for binding in tables.all_bindings()}
+    yield "bindings", {replace(binding, strict=True) for binding in usable}
     yield "roles", tables.roles
     yield "limits of principals", tables.limits
     yield "the role of unbound principals", tables.default_role or LEGACY
-    former = {principal for principal, bindings in tables.bindings.items() if not bindings}
+    former = tables.bindings.keys() - {binding.principal for binding in usable}
     yield "former principals", former
     yield "revoked certificates", tables.revoked

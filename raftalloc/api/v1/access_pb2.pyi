@@ -578,6 +578,7 @@ class ListAccessResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     FORMER_PRINCIPALS_FIELD_NUMBER: _builtins.int
+    DELETED_QUOTAS_FIELD_NUMBER: _builtins.int
     default_role: _builtins.str
     """The role of certificate principals that have never had a binding, or `none`."""
     index: _builtins.int
@@ -608,6 +609,10 @@ class ListAccessResponse(_message.Message):
     def former_principals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The principals whose last binding was removed. They do not get the default role."""
 
+    @_builtins.property
+    def deleted_quotas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The deleted quotas that bindings name. Those bindings allow nothing."""
+
     def __init__(
         self,
         *,
@@ -620,10 +625,11 @@ class ListAccessResponse(_message.Message):
         index: _builtins.int = ...,
         stale: _builtins.bool = ...,
         former_principals: _abc.Iterable[_builtins.str] | None = ...,
+        deleted_quotas: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "default_role", b"default_role", "former_principals", b"former_principals", "index", b"index", "limits", b"limits", "revoked_certificates", b"revoked_certificates", "roles", b"roles", "stale", b"stale", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "default_role", b"default_role", "deleted_quotas", b"deleted_quotas", "former_principals", b"former_principals", "index", b"index", "limits", b"limits", "revoked_certificates", b"revoked_certificates", "roles", b"roles", "stale", b"stale", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

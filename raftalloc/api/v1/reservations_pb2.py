@@ -26,7 +26,7 @@ from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options
 from raftalloc.api.v1 import types_pb2 as raftalloc_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#raftalloc/api/v1/reservations.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\xec\x08\n\x0bReservation\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x32\n\x05state\x18\x02 \x01(\x0e\x32#.raftalloc.api.v1.Reservation.State\x12\x10\n\x08\x61gent_id\x18\x03 \x01(\t\x12\x12\n\nagent_type\x18\x04 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x05 \x01(\t\x12\x11\n\tprincipal\x18\x06 \x01(\t\x12,\n\x08priority\x18\x07 \x01(\x0e\x32\x1a.raftalloc.api.v1.Priority\x12?\n\tresources\x18\x08 \x03(\x0b\x32,.raftalloc.api.v1.Reservation.ResourcesEntry\x12?\n\tremaining\x18\t \x03(\x0b\x32,.raftalloc.api.v1.Reservation.RemainingEntry\x12\x0f\n\x07node_id\x18\n \x01(\t\x12?\n\tsuppliers\x18\x0b \x03(\x0b\x32,.raftalloc.api.v1.Reservation.SuppliersEntry\x12\x0f\n\x07\x64\x65vices\x18\x0c \x03(\x05\x12\x10\n\x08start_ms\x18\r \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18\x0e \x01(\x03\x12\x12\n\nend_reason\x18\x0f \x01(\t\x12\r\n\x05index\x18\x10 \x01(\x03\x12\x13\n\x0brisk_reason\x18\x11 \x01(\t\x12\x14\n\x0crisk_node_id\x18\x12 \x01(\t\x12\x0c\n\x04pool\x18\x13 \x01(\t\x12\x13\n\x0bshared_with\x18\x14 \x03(\t\x12\x17\n\x0fidle_timeout_ms\x18\x15 \x01(\x03\x12,\n\x05nodes\x18\x16 \x03(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\x13\n\x0btemplate_id\x18\x17 \x01(\x03\x12\x37\n\x08template\x18\x18 \x01(\x0b\x32%.raftalloc.api.v1.ReservationTemplate\x12\x0c\n\x04name\x18\x19 \x01(\t\x12\x34\n\ndefinition\x18\x1a \x01(\x0b\x32 .raftalloc.api.v1.ReserveRequest\x12\x13\n\x0bmaintenance\x18\x1b \x01(\x08\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x30\n\x0eRemainingEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x30\n\x0eSuppliersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xa4\x01\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n\x0cSTATE_BOOKED\x10\x01\x12\x0e\n\nSTATE_OPEN\x10\x02\x12\x0f\n\x0bSTATE_ENDED\x10\x03\x12\x10\n\x0cSTATE_BROKEN\x10\x04\x12\x13\n\x0fSTATE_RECURRING\x10\x05\x12\x15\n\x11STATE_CONDITIONAL\x10\x06\x12\x13\n\x0fSTATE_TRIGGERED\x10\x07\"\xfb\x01\n\x13ReservationTemplate\x12\x13\n\x0b\x64uration_ms\x18\x01 \x01(\x03\x12\r\n\x05nodes\x18\x02 \x01(\x05\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x0c\n\x04\x63ron\x18\x04 \x01(\t\x12\x10\n\x08timezone\x18\x05 \x01(\t\x12\x12\n\non_trigger\x18\x06 \x01(\t\x12\x19\n\x11on_workflow_start\x18\x07 \x01(\t\x12\x17\n\x0fon_workflow_end\x18\x08 \x01(\t\x12\x12\n\nexpires_ms\x18\t \x01(\x03\x12\x31\n\x0boccurrences\x18\n \x03(\x0b\x32\x1c.raftalloc.api.v1.Occurrence\"D\n\nOccurrence\x12\x10\n\x08start_ms\x18\x01 \x01(\x03\x12\x16\n\x0ereservation_id\x18\x02 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\"\xc9\x05\n\x0eReserveRequest\x12\x13\n\x0bworkflow_id\x18\x01 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x12\n\nagent_type\x18\x03 \x01(\t\x12,\n\x08priority\x18\x04 \x01(\x0e\x32\x1a.raftalloc.api.v1.Priority\x12\x42\n\tresources\x18\x05 \x03(\x0b\x32/.raftalloc.api.v1.ReserveRequest.ResourcesEntry\x12\x12\n\ngpu_models\x18\x06 \x03(\t\x12\x31\n\x0b\x63onstraints\x18\x07 \x03(\x0b\x32\x1c.raftalloc.api.v1.Constraint\x12\x10\n\x08start_ms\x18\x08 \x01(\x03\x12\x13\n\x0b\x64uration_ms\x18\t \x01(\x03\x12\x32\n\x0bidempotency\x18\n \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12\r\n\x05nodes\x18\x0c \x01(\x05\x12\x11\n\tall_nodes\x18\r \x01(\x08\x12\x10\n\x08\x65\x61rliest\x18\x0e \x01(\x08\x12\x10\n\x08standing\x18\x0f \x01(\x08\x12\x13\n\x0bshared_with\x18\x10 \x03(\t\x12\x17\n\x0fidle_timeout_ms\x18\x11 \x01(\x03\x12\x0c\n\x04\x63ron\x18\x12 \x01(\t\x12\x10\n\x08timezone\x18\x13 \x01(\t\x12\x14\n\non_trigger\x18\x14 \x01(\tH\x00\x12\x1b\n\x11on_workflow_start\x18\x15 \x01(\tH\x00\x12\x19\n\x0fon_workflow_end\x18\x16 \x01(\tH\x00\x12\x18\n\x10\x65xpires_after_ms\x18\x17 \x01(\x03\x12\x0c\n\x04name\x18\x18 \x01(\t\x12\x11\n\ttentative\x18\x19 \x01(\x08\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42\x0b\n\tcondition\"E\n\x0fReserveResponse\x12\x32\n\x0breservation\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.Reservation\"#\n\x15GetReservationRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"[\n\x16GetReservationResponse\x12\x32\n\x0breservation\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\r\n\x05stale\x18\x64 \x01(\x08\"T\n\x17ListReservationsRequest\x12\x13\n\x0bworkflow_id\x18\x01 \x01(\t\x12\x10\n\x08\x61t_index\x18\x02 \x01(\x03\x12\x12\n\nat_time_ms\x18\x03 \x01(\x03\"m\n\x18ListReservationsResponse\x12\x33\n\x0creservations\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\r\n\x05index\x18\x02 \x01(\x03\x12\r\n\x05stale\x18\x64 \x01(\x08\"Z\n\x18\x43\x61ncelReservationRequest\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x32\n\x0bidempotency\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\"*\n\x19\x43\x61ncelReservationResponse\x12\r\n\x05index\x18\x01 \x01(\x03\"R\n\x0eTriggerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x32\n\x0bidempotency\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\"5\n\x0fTriggerResponse\x12\x13\n\x0b\x66ired_count\x18\x01 \x01(\x03\x12\r\n\x05index\x18\x02 \x01(\x03\x32\x90\x04\n\x0cReservations\x12\\\n\x07Reserve\x12 .raftalloc.api.v1.ReserveRequest\x1a!.raftalloc.api.v1.ReserveResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x12\x66\n\x03Get\x12\'.raftalloc.api.v1.GetReservationRequest\x1a(.raftalloc.api.v1.GetReservationResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12k\n\x04List\x12).raftalloc.api.v1.ListReservationsRequest\x1a*.raftalloc.api.v1.ListReservationsResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12o\n\x06\x43\x61ncel\x12*.raftalloc.api.v1.CancelReservationRequest\x1a+.raftalloc.api.v1.CancelReservationResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x12\\\n\x07Trigger\x12 .raftalloc.api.v1.TriggerRequest\x1a!.raftalloc.api.v1.TriggerResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x42\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#raftalloc/api/v1/reservations.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\x88\t\n\x0bReservation\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x32\n\x05state\x18\x02 \x01(\x0e\x32#.raftalloc.api.v1.Reservation.State\x12\x10\n\x08\x61gent_id\x18\x03 \x01(\t\x12\x12\n\nagent_type\x18\x04 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x05 \x01(\t\x12\x11\n\tprincipal\x18\x06 \x01(\t\x12,\n\x08priority\x18\x07 \x01(\x0e\x32\x1a.raftalloc.api.v1.Priority\x12?\n\tresources\x18\x08 \x03(\x0b\x32,.raftalloc.api.v1.Reservation.ResourcesEntry\x12?\n\tremaining\x18\t \x03(\x0b\x32,.raftalloc.api.v1.Reservation.RemainingEntry\x12\x0f\n\x07node_id\x18\n \x01(\t\x12?\n\tsuppliers\x18\x0b \x03(\x0b\x32,.raftalloc.api.v1.Reservation.SuppliersEntry\x12\x0f\n\x07\x64\x65vices\x18\x0c \x03(\x05\x12\x10\n\x08start_ms\x18\r \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18\x0e \x01(\x03\x12\x12\n\nend_reason\x18\x0f \x01(\t\x12\r\n\x05index\x18\x10 \x01(\x03\x12\x13\n\x0brisk_reason\x18\x11 \x01(\t\x12\x14\n\x0crisk_node_id\x18\x12 \x01(\t\x12\x0c\n\x04pool\x18\x13 \x01(\t\x12\x13\n\x0bshared_with\x18\x14 \x03(\t\x12\x17\n\x0fidle_timeout_ms\x18\x15 \x01(\x03\x12,\n\x05nodes\x18\x16 \x03(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\x13\n\x0btemplate_id\x18\x17 \x01(\x03\x12\x37\n\x08template\x18\x18 \x01(\x0b\x32%.raftalloc.api.v1.ReservationTemplate\x12\x0c\n\x04name\x18\x19 \x01(\t\x12\x34\n\ndefinition\x18\x1a \x01(\x0b\x32 .raftalloc.api.v1.ReserveRequest\x12\x13\n\x0bmaintenance\x18\x1b \x01(\x08\x12\x1a\n\x12limited_protection\x18\x1c \x01(\x08\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x30\n\x0eRemainingEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x30\n\x0eSuppliersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xa4\x01\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n\x0cSTATE_BOOKED\x10\x01\x12\x0e\n\nSTATE_OPEN\x10\x02\x12\x0f\n\x0bSTATE_ENDED\x10\x03\x12\x10\n\x0cSTATE_BROKEN\x10\x04\x12\x13\n\x0fSTATE_RECURRING\x10\x05\x12\x15\n\x11STATE_CONDITIONAL\x10\x06\x12\x13\n\x0fSTATE_TRIGGERED\x10\x07\"\xfb\x01\n\x13ReservationTemplate\x12\x13\n\x0b\x64uration_ms\x18\x01 \x01(\x03\x12\r\n\x05nodes\x18\x02 \x01(\x05\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x0c\n\x04\x63ron\x18\x04 \x01(\t\x12\x10\n\x08timezone\x18\x05 \x01(\t\x12\x12\n\non_trigger\x18\x06 \x01(\t\x12\x19\n\x11on_workflow_start\x18\x07 \x01(\t\x12\x17\n\x0fon_workflow_end\x18\x08 \x01(\t\x12\x12\n\nexpires_ms\x18\t \x01(\x03\x12\x31\n\x0boccurrences\x18\n \x03(\x0b\x32\x1c.raftalloc.api.v1.Occurrence\"D\n\nOccurrence\x12\x10\n\x08start_ms\x18\x01 \x01(\x03\x12\x16\n\x0ereservation_id\x18\x02 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\"\xf4\x05\n\x0eReserveRequest\x12\x13\n\x0bworkflow_id\x18\x01 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x12\n\nagent_type\x18\x03 \x01(\t\x12,\n\x08priority\x18\x04 \x01(\x0e\x32\x1a.raftalloc.api.v1.Priority\x12\x42\n\tresources\x18\x05 \x03(\x0b\x32/.raftalloc.api.v1.ReserveRequest.ResourcesEntry\x12\x12\n\ngpu_models\x18\x06 \x03(\t\x12\x31\n\x0b\x63onstraints\x18\x07 \x03(\x0b\x32\x1c.raftalloc.api.v1.Constraint\x12\x10\n\x08start_ms\x18\x08 \x01(\x03\x12\x13\n\x0b\x64uration_ms\x18\t \x01(\x03\x12\x32\n\x0bidempotency\x18\n \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\x12\x0c\n\x04pool\x18\x0b \x01(\t\x12\r\n\x05nodes\x18\x0c \x01(\x05\x12\x11\n\tall_nodes\x18\r \x01(\x08\x12\x10\n\x08\x65\x61rliest\x18\x0e \x01(\x08\x12\x10\n\x08standing\x18\x0f \x01(\x08\x12\x13\n\x0bshared_with\x18\x10 \x03(\t\x12\x17\n\x0fidle_timeout_ms\x18\x11 \x01(\x03\x12\x0c\n\x04\x63ron\x18\x12 \x01(\t\x12\x10\n\x08timezone\x18\x13 \x01(\t\x12\x14\n\non_trigger\x18\x14 \x01(\tH\x00\x12\x1b\n\x11on_workflow_start\x18\x15 \x01(\tH\x00\x12\x19\n\x0fon_workflow_end\x18\x16 \x01(\tH\x00\x12\x18\n\x10\x65xpires_after_ms\x18\x17 \x01(\x03\x12\x0c\n\x04name\x18\x18 \x01(\t\x12\x11\n\ttentative\x18\x19 \x01(\x08\x12\r\n\x05owner\x18\x1a \x01(\t\x12\x1a\n\x12limited_protection\x18\x1b \x01(\x08\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42\x0b\n\tcondition\"E\n\x0fReserveResponse\x12\x32\n\x0breservation\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.Reservation\"#\n\x15GetReservationRequest\x12\n\n\x02id\x18\x01 \x01(\x03\"[\n\x16GetReservationResponse\x12\x32\n\x0breservation\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\r\n\x05stale\x18\x64 \x01(\x08\"T\n\x17ListReservationsRequest\x12\x13\n\x0bworkflow_id\x18\x01 \x01(\t\x12\x10\n\x08\x61t_index\x18\x02 \x01(\x03\x12\x12\n\nat_time_ms\x18\x03 \x01(\x03\"m\n\x18ListReservationsResponse\x12\x33\n\x0creservations\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.Reservation\x12\r\n\x05index\x18\x02 \x01(\x03\x12\r\n\x05stale\x18\x64 \x01(\x08\"Z\n\x18\x43\x61ncelReservationRequest\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x32\n\x0bidempotency\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\"*\n\x19\x43\x61ncelReservationResponse\x12\r\n\x05index\x18\x01 \x01(\x03\"R\n\x0eTriggerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x32\n\x0bidempotency\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.Idempotency\"5\n\x0fTriggerResponse\x12\x13\n\x0b\x66ired_count\x18\x01 \x01(\x03\x12\r\n\x05index\x18\x02 \x01(\x03\x32\x90\x04\n\x0cReservations\x12\\\n\x07Reserve\x12 .raftalloc.api.v1.ReserveRequest\x1a!.raftalloc.api.v1.ReserveResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x12\x66\n\x03Get\x12\'.raftalloc.api.v1.GetReservationRequest\x1a(.raftalloc.api.v1.GetReservationResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12k\n\x04List\x12).raftalloc.api.v1.ListReservationsRequest\x1a*.raftalloc.api.v1.ListReservationsResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12o\n\x06\x43\x61ncel\x12*.raftalloc.api.v1.CancelReservationRequest\x1a+.raftalloc.api.v1.CancelReservationResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x12\\\n\x07Trigger\x12 .raftalloc.api.v1.TriggerRequest\x1a!.raftalloc.api.v1.TriggerResponse\"\x0c\x8a\xb5\x18\x08\x08\x01\x10\x05\x18\x02\x30\x01\x42\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -53,41 +53,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESERVATIONS'].methods_by_name['Trigger']._loaded_options = None
   _globals['_RESERVATIONS'].methods_by_name['Trigger']._serialized_options = b'\212\265\030\010\010\001\020\005\030\0020\001'
   _globals['_RESERVATION']._serialized_start=120
-  _globals['_RESERVATION']._serialized_end=1252
-  _globals['_RESERVATION_RESOURCESENTRY']._serialized_start=937
-  _globals['_RESERVATION_RESOURCESENTRY']._serialized_end=985
-  _globals['_RESERVATION_REMAININGENTRY']._serialized_start=987
-  _globals['_RESERVATION_REMAININGENTRY']._serialized_end=1035
-  _globals['_RESERVATION_SUPPLIERSENTRY']._serialized_start=1037
-  _globals['_RESERVATION_SUPPLIERSENTRY']._serialized_end=1085
-  _globals['_RESERVATION_STATE']._serialized_start=1088
-  _globals['_RESERVATION_STATE']._serialized_end=1252
-  _globals['_RESERVATIONTEMPLATE']._serialized_start=1255
-  _globals['_RESERVATIONTEMPLATE']._serialized_end=1506
-  _globals['_OCCURRENCE']._serialized_start=1508
-  _globals['_OCCURRENCE']._serialized_end=1576
-  _globals['_RESERVEREQUEST']._serialized_start=1579
-  _globals['_RESERVEREQUEST']._serialized_end=2292
-  _globals['_RESERVEREQUEST_RESOURCESENTRY']._serialized_start=937
-  _globals['_RESERVEREQUEST_RESOURCESENTRY']._serialized_end=985
-  _globals['_RESERVERESPONSE']._serialized_start=2294
-  _globals['_RESERVERESPONSE']._serialized_end=2363
-  _globals['_GETRESERVATIONREQUEST']._serialized_start=2365
-  _globals['_GETRESERVATIONREQUEST']._serialized_end=2400
-  _globals['_GETRESERVATIONRESPONSE']._serialized_start=2402
-  _globals['_GETRESERVATIONRESPONSE']._serialized_end=2493
-  _globals['_LISTRESERVATIONSREQUEST']._serialized_start=2495
-  _globals['_LISTRESERVATIONSREQUEST']._serialized_end=2579
-  _globals['_LISTRESERVATIONSRESPONSE']._serialized_start=2581
-  _globals['_LISTRESERVATIONSRESPONSE']._serialized_end=2690
-  _globals['_CANCELRESERVATIONREQUEST']._serialized_start=2692
-  _globals['_CANCELRESERVATIONREQUEST']._serialized_end=2782
-  _globals['_CANCELRESERVATIONRESPONSE']._serialized_start=2784
-  _globals['_CANCELRESERVATIONRESPONSE']._serialized_end=2826
-  _globals['_TRIGGERREQUEST']._serialized_start=2828
-  _globals['_TRIGGERREQUEST']._serialized_end=2910
-  _globals['_TRIGGERRESPONSE']._serialized_start=2912
-  _globals['_TRIGGERRESPONSE']._serialized_end=2965
-  _globals['_RESERVATIONS']._serialized_start=2968
-  _globals['_RESERVATIONS']._serialized_end=3496
+  _globals['_RESERVATION']._serialized_end=1280
+  _globals['_RESERVATION_RESOURCESENTRY']._serialized_start=965
+  _globals['_RESERVATION_RESOURCESENTRY']._serialized_end=1013
+  _globals['_RESERVATION_REMAININGENTRY']._serialized_start=1015
+  _globals['_RESERVATION_REMAININGENTRY']._serialized_end=1063
+  _globals['_RESERVATION_SUPPLIERSENTRY']._serialized_start=1065
+  _globals['_RESERVATION_SUPPLIERSENTRY']._serialized_end=1113
+  _globals['_RESERVATION_STATE']._serialized_start=1116
+  _globals['_RESERVATION_STATE']._serialized_end=1280
+  _globals['_RESERVATIONTEMPLATE']._serialized_start=1283
+  _globals['_RESERVATIONTEMPLATE']._serialized_end=1534
+  _globals['_OCCURRENCE']._serialized_start=1536
+  _globals['_OCCURRENCE']._serialized_end=1604
+  _globals['_RESERVEREQUEST']._serialized_start=1607
+  _globals['_RESERVEREQUEST']._serialized_end=2363
+  _globals['_RESERVEREQUEST_RESOURCESENTRY']._serialized_start=965
+  _globals['_RESERVEREQUEST_RESOURCESENTRY']._serialized_end=1013
+  _globals['_RESERVERESPONSE']._serialized_start=2365
+  _globals['_RESERVERESPONSE']._serialized_end=2434
+  _globals['_GETRESERVATIONREQUEST']._serialized_start=2436
+  _globals['_GETRESERVATIONREQUEST']._serialized_end=2471
+  _globals['_GETRESERVATIONRESPONSE']._serialized_start=2473
+  _globals['_GETRESERVATIONRESPONSE']._serialized_end=2564
+  _globals['_LISTRESERVATIONSREQUEST']._serialized_start=2566
+  _globals['_LISTRESERVATIONSREQUEST']._serialized_end=2650
+  _globals['_LISTRESERVATIONSRESPONSE']._serialized_start=2652
+  _globals['_LISTRESERVATIONSRESPONSE']._serialized_end=2761
+  _globals['_CANCELRESERVATIONREQUEST']._serialized_start=2763
+  _globals['_CANCELRESERVATIONREQUEST']._serialized_end=2853
+  _globals['_CANCELRESERVATIONRESPONSE']._serialized_start=2855
+  _globals['_CANCELRESERVATIONRESPONSE']._serialized_end=2897
+  _globals['_TRIGGERREQUEST']._serialized_start=2899
+  _globals['_TRIGGERREQUEST']._serialized_end=2981
+  _globals['_TRIGGERRESPONSE']._serialized_start=2983
+  _globals['_TRIGGERRESPONSE']._serialized_end=3036
+  _globals['_RESERVATIONS']._serialized_start=3039
+  _globals['_RESERVATIONS']._serialized_end=3567
 # @@protoc_insertion_point(module_scope)

@@ -156,6 +156,7 @@ class Reservation(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DEFINITION_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
+    LIMITED_PROTECTION_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     state: Global___Reservation.State.ValueType
     agent_id: _builtins.str
@@ -187,6 +188,8 @@ class Reservation(_message.Message):
     """The name, if it has one. The occurrences of a named series have none."""
     maintenance: _builtins.bool
     """Whether it is a maintenance window, booked by Fleet.Drain. Nothing can draw from it."""
+    limited_protection: _builtins.bool
+    """For a named reservation, whether the limit on its owner's reserved time applies."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts by kind, in canonical units: the total of all nodes once booked, otherwise per node."""
@@ -247,10 +250,11 @@ class Reservation(_message.Message):
         name: _builtins.str = ...,
         definition: Global___ReserveRequest | None = ...,
         maintenance: _builtins.bool = ...,
+        limited_protection: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "maintenance", b"maintenance", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "limited_protection", b"limited_protection", "maintenance", b"maintenance", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -387,6 +391,8 @@ class ReserveRequest(_message.Message):
     EXPIRES_AFTER_MS_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     TENTATIVE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    LIMITED_PROTECTION_FIELD_NUMBER: _builtins.int
     workflow_id: _builtins.str
     """Required. The workflow that the reservation is for."""
     agent_id: _builtins.str
@@ -439,6 +445,14 @@ class ReserveRequest(_message.Message):
     """Accepts a fixed window even if work without a duration is in its way. The reservation is then at
     risk until that work has ended. Requires rules version 3.
     """
+    owner: _builtins.str
+    """The principal that owns a new named reservation, instead of the caller. Requires the permission
+    `manage-access` and rules version 10.
+    """
+    limited_protection: _builtins.bool
+    """Limits the owner's reserved time, unless it has `non-preemptible`. This is implied for a caller
+    who lacks that permission.
+    """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts per node, by kind, in canonical units. With `nodes` or `all_nodes`, empty reserves
@@ -489,10 +503,12 @@ class ReserveRequest(_message.Message):
         expires_after_ms: _builtins.int = ...,
         name: _builtins.str = ...,
         tentative: _builtins.bool = ...,
+        owner: _builtins.str = ...,
+        limited_protection: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "idempotency", b"idempotency", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "all_nodes", b"all_nodes", "condition", b"condition", "constraints", b"constraints", "cron", b"cron", "duration_ms", b"duration_ms", "earliest", b"earliest", "expires_after_ms", b"expires_after_ms", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "idle_timeout_ms", b"idle_timeout_ms", "name", b"name", "nodes", b"nodes", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "pool", b"pool", "priority", b"priority", "resources", b"resources", "shared_with", b"shared_with", "standing", b"standing", "start_ms", b"start_ms", "tentative", b"tentative", "timezone", b"timezone", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "all_nodes", b"all_nodes", "condition", b"condition", "constraints", b"constraints", "cron", b"cron", "duration_ms", b"duration_ms", "earliest", b"earliest", "expires_after_ms", b"expires_after_ms", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "idle_timeout_ms", b"idle_timeout_ms", "limited_protection", b"limited_protection", "name", b"name", "nodes", b"nodes", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "owner", b"owner", "pool", b"pool", "priority", b"priority", "resources", b"resources", "shared_with", b"shared_with", "standing", b"standing", "start_ms", b"start_ms", "tentative", b"tentative", "timezone", b"timezone", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["on_trigger", "on_workflow_start", "on_workflow_end"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015

@@ -188,6 +188,7 @@ class RateLimit(_message.Message):
     OWN_ACCOUNT_FIELD_NUMBER: _builtins.int
     EACH_AGENT_FIELD_NUMBER: _builtins.int
     NESTED_FIELD_NUMBER: _builtins.int
+    IMPLICIT_QUOTA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Required. The provider, such as `openai`."""
     quota: _builtins.str
@@ -222,6 +223,8 @@ class RateLimit(_message.Message):
     it. If unset, an existing limit keeps its setting. A limit that a scoped caller sets is always
     nested. Responses set this field only if it is true.
     """
+    implicit_quota: _builtins.bool
+    """Input only. Accepts a `quota` that does not exist yet. Requires rules version 10."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___BucketRate]:
         """Up to 16 rates, unique by dimension and period. A call must fit all of them. Required unless
@@ -251,10 +254,11 @@ class RateLimit(_message.Message):
         own_account: _builtins.bool = ...,
         each_agent: _builtins.bool = ...,
         nested: _builtins.bool | None = ...,
+        implicit_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_nested", b"_nested", "adaptive", b"adaptive", "breaker", b"breaker", "nested", b"nested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_nested", b"_nested", "adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "each_agent", b"each_agent", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "name", b"name", "nested", b"nested", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_nested", b"_nested", "adaptive", b"adaptive", "agent_id", b"agent_id", "breaker", b"breaker", "concurrency", b"concurrency", "each_agent", b"each_agent", "fallback_clients", b"fallback_clients", "fallback_percent", b"fallback_percent", "implicit_quota", b"implicit_quota", "name", b"name", "nested", b"nested", "own_account", b"own_account", "quota", b"quota", "rates", b"rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__nested: _TypeAlias = _typing.Literal["nested"]  # noqa: Y015
     _WhichOneofArgType__nested: _TypeAlias = _typing.Literal["_nested", b"_nested"]  # noqa: Y015

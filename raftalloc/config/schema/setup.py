@@ -134,12 +134,18 @@ class SharedRateLimit(RateLimit):
     each_agent: EachAgentRateLimit = Field(default_factory=EachAgentRateLimit)
 
 
+class QuotaRateLimit(SharedRateLimit):
+    """The rate limits of one quota."""
+
+    implicit: bool = Field(default=False, description="Accept a quota that is not defined.")
+
+
 class ProviderRateLimit(SharedRateLimit):
     """The rate limit of an API, and those of single quotas and agents under it."""
 
     breaker: Policy = True
     adaptive: Policy = True
-    quotas: ByName[SharedRateLimit] = Field(default={})
+    quotas: ByName[QuotaRateLimit] = Field(default={})
     agents: ByName[RateLimit] = Field(default={})
 
 
@@ -170,6 +176,10 @@ class Reservation(Table):
     gpu_models: Texts = Field(default=[])
     constraints: Any = None
     shared_with: Texts = Field(default=[])
+    owner: Text = Field(default="", description="The owner of a new one. Default: the caller.")
+    limited_protection: bool = Field(
+        default=False, description="Apply the limit on its owner's reserved time."
+    )
 
 
 class Binding(Table):

@@ -225,6 +225,7 @@ class Reserve:
         earliest: Book the first window that fits, from `start_ms` on.
         wait_ms: Time after which a conditional reservation expires.
         overrides_owner: The caller may change a named reservation that another principal made.
+        owner: The owner of a new named reservation, if that is not the caller.
     """
 
     agent_id: str
@@ -250,6 +251,7 @@ class Reserve:
     overrides_owner: bool = False
     tentative: bool = False
     limited_protection: bool = False
+    owner: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,7 @@ from raftalloc.core.model.rules import (
     RULES_6,
     RULES_8,
     RULES_9,
+    RULES_10,
 )
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.constraints import needs_rules_2
@@ -121,6 +122,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
     },
     RULES_6: {costs.SetPrices: ("digest",), Allocate: ("terms.gpu_memory_mib", "terms.card_range")},
     RULES_9: {throttle.SetRateLimit: ("spec.nested",)},
+    RULES_10: {Reserve: ("owner",), throttle.SetRateLimit: ("implicit_quota",)},
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 

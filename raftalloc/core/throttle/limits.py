@@ -34,7 +34,7 @@ def set_limit(state: State, command: SetRateLimit) -> Decision:
     quota = quota_of(scope)
     # A scope without rates has no limit, though a deleted one may still have state.
     is_new = not state.throttle.provider(name).spec(scope).rates
-    if is_new and quota and not is_known_type(state, quota):
+    if is_new and quota and not (command.implicit_quota or is_known_type(state, quota)):
         return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     if is_new and state.throttle.limit_count >= LIMITS_MAX:
         return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))

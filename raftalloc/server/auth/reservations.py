@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.access import protection
 from raftalloc.core.access.targets import Target
-from raftalloc.core.model.cluster.access import NON_PREEMPTIBLE, PROTECTED_DAYS_MAX
+from raftalloc.core.model.cluster.access import MANAGE_ACCESS, NON_PREEMPTIBLE, PROTECTED_DAYS_MAX
 from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.rejections import describe, suggest_remedy
 from raftalloc.errors import Forbidden
@@ -21,8 +21,10 @@ if TYPE_CHECKING:
 
 
 def confine_reservation(state: State, authority: Authority, command: Reserve) -> Reserve:
-    """Return the command to submit. Raises Forbidden if it needs `non-preemptible`."""
+    """Return the command to submit. Raises Forbidden if it needs a further permission."""
     target = Target("agent_type", command.agent_type, command.pool)
+    if command.owner and not authority.also_has(state, MANAGE_ACCESS, target):
+        raise Forbidden(f"owner: naming an owner needs the permission {MANAGE_ACCESS}; omit it")
     if not authority.is_denied(state, NON_PREEMPTIBLE, target):
         return command
     _check_duration(authority.principal, command)

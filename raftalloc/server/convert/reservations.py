@@ -88,6 +88,8 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     duration_ms = validation.duration_ms("duration_ms", request.duration_ms)
     wait_ms = validation.duration_ms("expires_after_ms", request.expires_after_ms)
     nodes = validation.int_in_range("nodes", request.nodes or 1, 1, NODES_MAX)
+    if request.owner and not request.name:
+        raise InvalidRequest("owner", "applies only to a named reservation", "set name too")
     return commands.Reserve(
         agent_id=agent_id,
         agent_type=agent_type,
@@ -110,6 +112,8 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         wait_ms=(wait_ms or EXPIRY_DEFAULT_MS) if condition else 0,
         name=_parse_name(request.name),
         tentative=request.tentative,
+        limited_protection=request.limited_protection,
+        owner=validation.optional_name("owner", request.owner),
     )
 
 
@@ -240,6 +244,7 @@ def _describe_template(state: State, view: views.TemplateView) -> reservations_p
         message.id = definition.reservation_id
         message.template_id = 0
         message.name = definition.name
+        message.limited_protection = definition.limited_protection
         message.definition.CopyFrom(definition_to_proto(to_command(definition)))
     return message
 

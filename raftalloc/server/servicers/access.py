@@ -8,6 +8,7 @@ from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.core.access.authority import Authority, Grant
 from raftalloc.core.access.targets import Target
 from raftalloc.core.model.cluster import access
+from raftalloc.core.state.quotas.tenancy import was_deleted
 from raftalloc.errors import Forbidden
 from raftalloc.server import validation
 from raftalloc.server.convert import access as convert
@@ -37,6 +38,7 @@ class AccessServicer:
         tables = self._engine.state.access
         now_ms = self._clock.now_ms()
         bindings = sorted(tables.all_bindings(), key=lambda each: each.principal)
+        scopes = {each.quota for each in bindings if each.quota}
         return pb.ListAccessResponse(
             bindings=[
                 convert.binding_to_proto(each) for each in bindings if only in ("", each.principal)
@@ -52,6 +54,7 @@ class AccessServicer:
             former_principals=sorted(
                 name for name, held in tables.bindings.items() if not held and only in ("", name)
             ),
+            deleted_quotas=sorted(name for name in scopes if was_deleted(self._engine.state, name)),
             default_role=self._policy.default_role(tables),
             tokens=[
                 convert.token_to_proto(each)

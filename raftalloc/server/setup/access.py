@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -90,7 +91,16 @@ class BindingHandler(Handler[pb.Binding]):
         return entries
 
     async def read(self, client: Client) -> Entries[pb.Binding]:
-        return dict(map(self._entry, (await client.access.list_access()).bindings))
+        listing = await client.access.list_access()
+        # A binding to a deleted quota allows nothing here, but would work in a new cluster.
+        deleted = set(listing.deleted_quotas)
+        return {
+            name: replace(entry, is_declared=entry.request.quota not in deleted)
+            for name, entry in map(self._entry, listing.bindings)
+        }
+
+    def may_prune(self, _entry: Entry[pb.Binding], _context: Context, /) -> bool:
+        return True
 
     def resolve(self, wanted: Entries[pb.Binding], context: Context) -> Entries[pb.Binding]:
         for entry in wanted.values():

@@ -93,11 +93,17 @@ class FormerPrincipalHandler(_DenialHandler[str]):
         return {name: Entry({}, name) for name in principals}
 
     async def read(self, client: Client) -> Entries[str]:
-        principals = (await client.access.list_access()).former_principals
+        listing = await client.access.list_access()
+        deleted = set(listing.deleted_quotas)
+        bound = {each.principal for each in listing.bindings}
+        active = {each.principal for each in listing.bindings if each.quota not in deleted}
+        principals = [*listing.former_principals, *sorted(bound - active)]
         return {name: Entry({}, name) for name in principals}
 
     def resolve(self, wanted: Entries[str], context: Context) -> Entries[str]:
-        bindings = (each.request for each in context.result["bindings"].values())
+        bindings = (
+            each.request for each in context.result["bindings"].values() if each.is_declared
+        )
         # An interrupted apply can leave the temporary binding behind.
         active = {each.principal for each in bindings if each.quota != _EMPTY_SCOPE}
         active.add(context.principal)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from raftalloc.api.v1 import throttle_pb2
+from raftalloc.api.v1 import quotas_pb2, throttle_pb2
 from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
 from raftalloc.api.v1.throttle_pb2 import RateLimit, SetLimitRequest
 from raftalloc.client.client import Client
@@ -24,6 +24,7 @@ from raftalloc.config.source import Section
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.quantities import base_kind, unit_scale
+from raftalloc.core.model.rules import RULES_9
 from raftalloc.core.model.throttling.throttle import (
     AdaptivePolicy,
     BreakerPolicy,
@@ -43,7 +44,8 @@ from raftalloc.values.times import format_exact_duration
 
 _SCOPES: Final = {"quotas": "quota", "agents": "agent_id"}
 _EACH_AGENT: Final = "each_agent"
-_NESTED_TABLES: Final = (*_SCOPES, _EACH_AGENT)
+_IMPLICIT: Final = "implicit"
+_NON_LIMIT_KEYS: Final = (*_SCOPES, _EACH_AGENT, _IMPLICIT)
 
 
 class RateLimitHandler(PerObjectHandler[RateLimit]):
@@ -63,11 +65,15 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
             entries += _parse_table(section, section.name, {})
             for table, key in _SCOPES.items():
                 for each in section.child(table).children():
-                    entries += _parse_table(each, section.name, {key: each.name})
+                    for entry in _parse_table(each, section.name, {key: each.name}):
+                        entry.request.implicit_quota = each.settings.get(_IMPLICIT, False)
+                        entries.append(entry)
         return {_name(each.request): each for each in entries}
 
     async def read(self, client: Client) -> Entries[RateLimit]:
-        limits = (status.limit for status in (await client.throttle.list_limits()).limits)
+        limits = [status.limit for status in (await client.throttle.list_limits()).limits]
+        if any(each.quota for each in limits):
+            await _mark_implicit_quotas(limits, client)
         return {_name(each): _entry(each) for each in limits if each.rates or each.concurrency}
 
     def resolve(self, wanted: Entries[RateLimit], context: Context) -> Entries[RateLimit]:
@@ -75,7 +81,9 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         current = context.current.get(self.section, {})
         known = {"", ROOT, DEFAULT, *context.result["quotas"]}
         for name, entry in wanted.items():
-            if entry.request.quota not in known and name not in current:
+            if entry.request.quota in known or name in current:
+                entry.request.implicit_quota = False  # Older rules then accept it too.
+            elif not entry.request.implicit_quota:
                 raise entry.error("", "quota not found", "define it under `limits`")
             context.notes += pattern_warnings(entry.request)
             is_nested = name in current and current[name].request.nested
@@ -110,6 +118,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
             for scope, key in _SCOPES.items():
                 if name := getattr(entry.request, key):
                     table = table.setdefault(scope, {}).setdefault(name, {})
+            if entry.request.implicit_quota:
+                table[_IMPLICIT] = True
             if entry.request.each_agent:
                 table = table.setdefault(_EACH_AGENT, {})
             table.update(entry.settings)
@@ -130,6 +140,21 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                 each_agent=request.each_agent,
             )
         )
+
+
+async def hides_nested(entries: Entries[RateLimit], client: Client) -> bool:
+    """Return whether limits may be nested without saying so, as on a server of release 0.9.0."""
+    can_nest = any(each.request.each_agent for each in entries.values())
+    return can_nest and (await client.admin.status()).rules_supported == RULES_9
+
+
+async def _mark_implicit_quotas(limits: list[RateLimit], client: Client) -> None:
+    """Mark the limits of implicit and deleted quotas, which an export does not define."""
+    listing = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest())
+    defined = {"", DEFAULT, *(each.agent_type for each in listing.quotas if not each.implicit)}
+    if ROOT in defined:  # A scoped caller sees too few quotas to tell.
+        for limit in limits:
+            limit.implicit_quota = limit.quota not in defined
 
 
 def _allow_lists(entries: Entries[RateLimit]) -> set[str]:
@@ -164,14 +189,14 @@ def _parse_table(
     section: Section, name: str, scope: Mapping[str, str]
 ) -> Iterator[Entry[RateLimit]]:
     """Yield a table's own limit, unless it only holds other tables, and its limit for each agent."""
-    if section.settings.keys() - _NESTED_TABLES or not section.settings:
+    if section.settings.keys() - _NON_LIMIT_KEYS or not section.settings:
         yield _parse(section, name, scope)
     if _EACH_AGENT in section.settings:
         yield _parse(section.child(_EACH_AGENT), name, {"quota": ROOT, **scope, _EACH_AGENT: True})
 
 
 def _parse(section: Section, name: str, scope: Mapping[str, Any]) -> Entry[RateLimit]:
-    settings = {key: value for key, value in section.settings.items() if key not in _NESTED_TABLES}
+    settings = {key: value for key, value in section.settings.items() if key not in _NON_LIMIT_KEYS}
     bursts = settings.pop("burst", {})
     with section.locate_errors("limit.", "name"):
         limit = build_set_rate_limit_request(name, **{**settings, **scope}).limit

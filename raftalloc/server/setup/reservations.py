@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
@@ -69,12 +70,17 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
         listed = await client.reservations.list(reservations_pb2.ListReservationsRequest())
         named = {_name(each.definition): each for each in listed.reservations if each.name}
         self._ids = {name: each.id for name, each in named.items()}
+        for each in named.values():
+            each.definition.owner = each.principal
+            each.definition.limited_protection = each.limited_protection
         return {name: _entry(each.definition) for name, each in named.items()}
 
     def resolve(self, wanted: Entries[ReserveRequest], context: Context) -> Entries[ReserveRequest]:
         self._notes = context.notes
         for name, entry in list(wanted.items()):
             request = entry.request
+            if name in self._ids or request.owner == context.principal:
+                request.owner = ""  # It would change nothing, but need a permission.
             is_fixed = request.start_ms and not (
                 request.cron or request.earliest or request.standing
             )
@@ -94,7 +100,7 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
         counts = Counter(each.request.name for each in entries.values())
         return super().export(
             {
-                name if counts[each.request.name] > 1 else each.request.name: each
+                name if counts[each.request.name] > 1 else each.request.name: _with_owner(each)
                 for name, each in entries.items()
             }
         )
@@ -128,6 +134,16 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
                 raise error from None  # After a rejection, the other deletions go on.
 
 
+def _with_owner(entry: Entry[ReserveRequest]) -> Entry[ReserveRequest]:
+    """Add the settings that are exported but not compared, since they alone change no reservation."""
+    request = entry.request
+    ownership = without_empty(
+        owner=request.owner != access.LOCAL and request.owner,
+        limited_protection=request.limited_protection,
+    )
+    return replace(entry, settings=entry.settings | ownership)
+
+
 def _name(request: ReserveRequest) -> str:
     return f"{request.agent_type}/{request.name}"
 
@@ -148,9 +164,16 @@ def _parse(section: Section) -> ReserveRequest:
     earliest = settings.pop("earliest", False)
     if earliest:
         settings.setdefault("start_time", "earliest")
+    ownership = ReserveRequest(
+        owner=settings.pop("owner", ""),
+        limited_protection=settings.pop("limited_protection", False),
+    )
     request = build_reserve_request(name=name, **settings)
+    request.MergeFrom(ownership)
     request.earliest |= earliest
-    return definition_to_proto(parse_reserve(request))
+    definition = definition_to_proto(parse_reserve(request))
+    definition.MergeFrom(ownership)
+    return definition
 
 
 def _is_constraint(value: object) -> bool:

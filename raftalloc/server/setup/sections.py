@@ -35,11 +35,11 @@ def create_handlers() -> list[Handler[Any]]:
         nodes.NodeHandler("nodes"),
         nodes.NodeHandler("providers"),
         rate_limits.RateLimitHandler(),
-        reservations.ReservationHandler(),
         access.RoleHandler(),
         access.BindingHandler(),
         denials.RevocationHandler(),
         denials.FormerPrincipalHandler(),
+        reservations.ReservationHandler(),  # The owner's bindings decide its tenant.
         access.DefaultRoleHandler(),
         access.PrincipalLimitHandler(),
     ]
@@ -60,6 +60,13 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
         except (Forbidden, UnknownMethod) as error:
             failures[handler.section] = error
             continue
+        if isinstance(handler, rate_limits.RateLimitHandler) and await rate_limits.hides_nested(
+            entries, client
+        ):
+            warn(
+                "left out which limits for each agent are nested, since this server does not say; "
+                "upgrade it and export again, or a tenant's limit may replace its parent's in a new cluster"
+            )
         for name, entry in entries.items():
             if isinstance(entry.request, Message) and has_unknown_fields(entry.request):
                 warn(f"left out settings of {handler.section}.{name} that need a newer client")

@@ -35,6 +35,7 @@ from tests.server.setup.support import apply_text, read_through_api
 DAY_MS = 86_400_000
 YEAR_2090_MS = 3_786_912_000_000
 NOT_SETTINGS = {"idempotency", "version", "digest", "deleted", "merge", "built_in", "strict"}
+NOT_SETTINGS |= {"implicit_quota"}  # It skips a check, and is not stored.
 CONVERTERS = {
     fleet_pb2.RegisterNodeRequest: requests.parse_register_node,
     reservations_pb2.ReserveRequest: reservations.parse_reserve,
@@ -173,7 +174,8 @@ EXAMPLES = {
         shared_with=["default"], idle_timeout_ms=DAY_MS,
     ),
     "recurring reservation": reservation(
-        cron="0 2 1 1 *", timezone="Europe/Berlin", start_ms=YEAR_2090_MS, duration_ms=DAY_MS
+        cron="0 2 1 1 *", timezone="Europe/Berlin", start_ms=YEAR_2090_MS, duration_ms=DAY_MS,
+        owner="tina", limited_protection=True,
     ),
     "earliest reservation": reservation(earliest=True, start_ms=YEAR_2090_MS, duration_ms=DAY_MS),
     "standing reservation": reservation(standing=True, all_nodes=True, pool="main"),

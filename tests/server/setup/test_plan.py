@@ -90,9 +90,9 @@ def test_prune_deletes_only_in_the_sections_of_the_file(manager, path):
     text = "reservations:\nbindings: {ci: {role: drainer, pool: burst}}\nquotas: {audit: {parent: risk}}"
     assert not any("delete" in each for each in apply_text(manager, path, text))
     assert apply_text(manager, path, text, prune=True) == [
+        "delete reservations.audit/nightly",
         "delete bindings.ci as drainer for the cluster",
         "delete bindings.worker as agent for quota risk",
-        "delete reservations.audit/nightly",
         "delete quotas.old",
     ]
     assert apply_text(manager, path, text, prune=True) == []

@@ -95,6 +95,7 @@ def _settings(state: State, command: Reserve) -> tuple[Reserve, bool, bool, bool
         tentative=False,
         overrides_owner=False,
         limited_protection=False,
+        owner="",
     )
     needs_node = any(state.kinds.scope(kind) == NODE for kind, _ in command.demand)
     return rest, not command.demand, command.nodes == ALL_NODES, needs_node

@@ -47,7 +47,7 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     if old and _definition(templates.to_command(old)) == _definition(command):
         return Outcome(DONE, old.reservation_id, 1)
     # A change keeps the owner, even if another principal makes it.
-    owner = old.principal if old else _first_owner(origin)
+    owner = old.principal if old else command.owner or _first_owner(origin)
     outdated = _outdated_bookings(state, old, command) if old else []
     may_stay = bool(old and in_place.applies(state, templates.to_command(old), command, outdated))
     if old:
@@ -127,7 +127,7 @@ def _first_owner(origin: Origin) -> str:
 
 def _definition(command: Reserve) -> Reserve:
     """Return a command without the fields that describe the caller's rights, for comparison."""
-    return replace(command, overrides_owner=False, limited_protection=False)
+    return replace(command, overrides_owner=False, limited_protection=False, owner="")
 
 
 def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:

@@ -301,11 +301,12 @@ class Feedback:
 
 @dataclass(frozen=True, slots=True)
 class SetRateLimit:
-    """Create or replace a limit."""
+    """Create or replace a limit. With `implicit_quota`, its quota need not exist yet."""
 
     name: str
     scope: str
     spec: LimitSpec
+    implicit_quota: bool = False
 
 
 @dataclass(frozen=True, slots=True)

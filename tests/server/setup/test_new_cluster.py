@@ -1,0 +1,96 @@
+"""A new cluster that is set up from an export denies what the old one denied."""
+
+from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
+
+import pytest
+
+from raftalloc import Forbidden
+from raftalloc.api.v1 import admin_pb2, quotas_pb2, reservations_pb2
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.client.model.reservations import build_reserve_request
+from raftalloc.config import load_config
+from raftalloc.config.writer import to_yaml
+from raftalloc.server.setup.plan import Plan
+from raftalloc.server.setup.sections import export_setup
+from tests.server.auth import support as auth
+
+
+@asynccontextmanager
+async def copy_of(source, directory):
+    path = directory / "set-up.yaml"
+    path.write_text(to_yaml(await export_setup(source.admin, pytest.fail)))
+    async with auth.open_harness() as target:
+        plan = Plan(load_config(path, {}, embedded=True))
+        await plan.compare(target.admin)
+        assert await plan.apply(target.admin, lambda _: None) == []
+        yield target
+
+
+def test_deleted_and_implicit_quotas_keep_their_limits_and_denials(tmp_path):
+    async def scenario(source):
+        await source.add_node("box")
+        await source.add_quota("customer")
+        await source.add_quota("gone", "customer")
+        await source.bind("gus", "agent", quota="gone")
+        await source.admin.allocator.allocate(auth.request("crawl"))
+        for scope in ({"quota": "gone"}, {"quota": "crawl", "each_agent": True}):
+            request = build_set_rate_limit_request("crm", requests="5/s", **scope)
+            await source.admin.throttle.set_limit(request)
+        await source.admin.quotas.delete_quota(quotas_pb2.DeleteQuotaRequest(agent_type="gone"))
+        async with copy_of(source, tmp_path) as target:
+            limits = (await target.admin.throttle.list_limits()).limits
+            assert {each.limit.quota for each in limits if each.limit.rates} == {"gone", "crawl"}
+            assert (await target.admin.access.list_access()).former_principals == ["gus"]
+            for cluster in (source, target):
+                tenant = await cluster.as_principal("gus")
+                with pytest.raises(Forbidden):
+                    await tenant.allocator.allocate(auth.request("gone"))
+
+    auth.run(scenario)
+
+
+def test_reservation_keeps_its_owner_whom_a_tenant_cannot_choose(tmp_path):
+    request = build_reserve_request(
+        name="burst",
+        workflow_id="w",
+        agent_type="risk",
+        resources={"cpu": 1},
+        duration="1h",
+        on_trigger="go",
+    )
+
+    async def scenario(source):
+        await source.add_node("box")
+        await source.add_quota("risk")
+        tenant = await source.as_principal("tina", "agent", quota="risk")
+        await tenant.reservations.reserve(request)
+        async with copy_of(source, tmp_path) as target:
+            listing = await target.admin.reservations.list(
+                reservations_pb2.ListReservationsRequest()
+            )
+        (copied,) = listing.reservations
+        assert copied.principal == "tina"
+        assert copied.limited_protection
+        request.owner = "tina"
+        scoped_admin = await source.as_principal("ann", "admin", quota="risk")
+        with pytest.raises(Forbidden, match="manage-access"):
+            await scoped_admin.reservations.reserve(request)
+
+    auth.run(scenario)
+
+
+def test_export_warns_of_a_server_that_does_not_list_nested_limits():
+    warnings = []
+
+    async def scenario(source):
+        client = source.admin
+        request = build_set_rate_limit_request(
+            "crm", requests="5/s", quota="default", each_agent=True
+        )
+        await client.throttle.set_limit(request)
+        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_supported=9))
+        await export_setup(client, warnings.append)
+
+    auth.run(scenario)
+    assert "are nested" in warnings[0]
