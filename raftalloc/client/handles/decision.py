@@ -22,3 +22,12 @@ class Decision:
     """Whether the lease expired before the client learned of a grant."""
     leased_at: float | None = None
     """The earliest loop time at which the members' current leases can have begun, if known."""
+
+    @property
+    def has_ended_unused(self) -> bool:
+        """Whether the request lapsed, or all of its grant ended before the client learned of it."""
+        if self.allocations:
+            return all(each.state == each.STATE_ENDED for each in self.allocations)
+        return self.has_lapsed or (
+            self.refusal is not None and self.refusal.code == "ALREADY_ENDED"
+        )

@@ -51,6 +51,7 @@ CONNECTION_OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Despite its name in gRPC, this limits connecting, including the TLS handshake. It is below
     # the attempt timeout, so that a call to an unreachable replica is known not to have been sent.
+    # Only a channel to a port that has just reopened gets longer; see `open_with_timeout`.
     (_CONNECT_TIMEOUT, 4000),
     # A restarted replica may have a new address. By default, a name is resolved only every 30 s.
     # A failing channel resolves again as often as this allows, which must not load DNS or the CPU.

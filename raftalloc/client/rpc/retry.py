@@ -31,6 +31,7 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.rpc.channels import WrongName
+from raftalloc.client.rpc.closed_port import SURGE_S
 from raftalloc.client.rpc.idempotency import (
     KEY_EXPIRED,
     empty_idempotencies,
@@ -99,6 +100,10 @@ BACKGROUND_DOUBLINGS_MAX: Final = 3
 """A background call backs off to eight times its delay: about 8% of a lease at most."""
 LONG_POLL_BACKOFF_S: Final = 0.75
 LONG_POLL_BACKOFF_S_MAX: Final = 4.0
+SURGE_TIMEOUT_SHARE: Final = 0.55
+"""The part of its timeout for which a call keeps to a restarted replica that is silent. In case that replica
+hangs, this leaves the renewal of a default lease over four seconds for another."""
+SURGE_ATTEMPT_S_MIN: Final = 0.1
 CLOSE_TIMEOUT_S: Final = 1.0
 """The longest that closing its sessions can delay a client's exit."""
 _OPEN_SESSION: Final = "/raftalloc.api.v1.Allocator/OpenSession"
@@ -506,7 +511,9 @@ class Caller:
         # The leader sheds a shorter attempt sooner, so a slow refusal must not rule out all retries.
         return min(needed_s, self._attempt_timeout, timeout / 4)
 
-    def record_failure(self, address: str, error: RaftallocError) -> None:
+    def record_failure(
+        self, address: str, error: RaftallocError, state: _RetryState | None = None
+    ) -> None:
         """Count a failed attempt and update routing.
 
         Raises `Unauthenticated` if every address leads to another cluster.
@@ -519,10 +526,22 @@ class Caller:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
-        elif self._router.is_in_surge(address) and _may_be_due_to_load(error):
+        elif self._surge_left_s(address, state) and _may_be_due_to_load(error):
             return
         elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
+
+    def _surge_left_s(self, address: str, state: _RetryState | None) -> float:
+        """Return how much longer a call waits for a restarted replica whose clients are reconnecting, or 0."""
+        reopened_at = self._router.reopened_at(address)
+        if reopened_at is None:
+            return 0
+        ends_at = reopened_at + SURGE_S
+        if state is not None:
+            share_ends_at = state.deadline - (1 - SURGE_TIMEOUT_SHARE) * state.timeout
+            ends_at = min(ends_at, share_ends_at)
+        left_s = ends_at - loop_time()
+        return left_s if left_s >= SURGE_ATTEMPT_S_MIN else 0
 
     async def _call_with_retries(
         self,
@@ -540,6 +559,8 @@ class Caller:
                 raise self._exhausted_error(state)
             address = state.address or (self._router.pick_any() if stale else self._router.pick())
             seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
+            if state.attempts and not state.is_long:
+                seconds = min(seconds, self._surge_left_s(address, state) or seconds)
             options = ((DELAY, str(0 if state.attempts else state.delay)),) if state.delay else ()
             state.attempts += 1
             state.sent_at = loop_time()
@@ -585,7 +606,12 @@ class Caller:
         state.maybe_applied |= state.is_write and not not_applied
         state.awaits_response = False
         state.last_error = error
-        self.record_failure(address, error)
+        has_waited_in_surge = (
+            self._router.reopened_at(address) is not None
+            and isinstance(error, OutcomeUnknown)
+            and loop_time() - state.sent_at >= SURGE_ATTEMPT_S_MIN
+        )
+        self.record_failure(address, error, state)
         state.hostname_mismatches = (
             state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
         )
@@ -609,7 +635,7 @@ class Caller:
             if state.is_write and state.sheds == state.attempts:
                 raise _Shed(error, retry_by)
             await self.wait_to_retry(error, state.attempts - 1, retry_by)
-        elif state.attempts >= round_size:
+        elif state.attempts >= round_size and not has_waited_in_surge:
             count = state.attempts - round_size
             if state.delay:  # During an outage, every agent has such a call.
                 pause_s = (

@@ -77,7 +77,7 @@ class Router:
         self._other_cluster_until: dict[str, float] = {}
         self._next = 0
         self._stays_until = float("-inf")
-        self._surge_until: dict[str, float] = {}
+        self._reopened_at: dict[str, float] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -171,6 +171,7 @@ class Router:
     def record_response(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
         """Mark the address healthy and apply the leader hint in the trailing metadata."""
         self._avoid_until.pop(address, None)
+        self._reopened_at.pop(address, None)
         self.outages.record_response()
         leader = trailing.get(LEADER)
         may_follow = leader == address or self._now() >= self._stays_until
@@ -186,17 +187,18 @@ class Router:
 
         The others are just as busy, so a handshake with them would only add to the load.
         """
-        if self.outages.duration_s < RESTART_S_MIN or any(map(self.is_in_surge, self._surge_until)):
+        is_in_surge = any(self._now() < at + SURGE_S for at in self._reopened_at.values())
+        if is_in_surge or self.outages.duration_s < RESTART_S_MIN:
             return
-        self._surge_until = {address: self._now() + SURGE_S}
+        self._reopened_at = {address: self._now()}
         self._avoid_until.pop(address, None)
         if address in self._endpoints:
             self._next = self._endpoints.index(address)
         self.stay(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
 
-    def is_in_surge(self, address: str) -> bool:
-        """Return whether a replica is expected to be slow, because its clients are reconnecting."""
-        return self._now() < self._surge_until.get(address, float("-inf"))
+    def reopened_at(self, address: str) -> float | None:
+        """Return when the client began to keep to a replica, unless that has answered or failed since."""
+        return self._reopened_at.get(address)
 
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed."""
@@ -221,7 +223,7 @@ class Router:
     def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
-        self._surge_until.pop(address, None)
+        self._reopened_at.pop(address, None)
         avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
         self._avoid_until[address] = self._now() + avoid_s
         if self.leader == address:

@@ -1,17 +1,22 @@
 """After a restart of the cluster, a client shakes hands with one replica, and only once."""
 
 import asyncio
+import math
 import socket
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from raftalloc.api.v1 import admin_pb2
+from raftalloc.api.v1.allocator_pb2 import RenewRequest, RenewResponse
 from raftalloc.client.rpc import transport
 from raftalloc.client.rpc.closed_port import SURGE_S
 from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import RESTART_S_MIN, STAY_S_MAX, Router
 from raftalloc.client.rpc.status import LEADER, OPEN_TIMED_OUT
 from raftalloc.errors import NoLeader, OutcomeUnknown, RaftallocError, Unavailable
+from tools.simulation.loop import new_loop
 
 FIRST, REOPENED, LAST = ENDPOINTS = ("n1:1", "n2:1", "n3:1")
 REFUSED = Unavailable("connection refused")
@@ -19,58 +24,68 @@ TIMED_OUT = OutcomeUnknown("Deadline Exceeded")
 
 
 class Restart:
-    """A client whose replicas have all refused connections, until the second reopens its port."""
+    """A client whose replicas refuse connections until the second reopens its port, on a virtual clock."""
 
-    def __init__(self, outage_s=RESTART_S_MIN):
-        self.now = 0.0
-        self.router = Router(ENDPOINTS, lambda _: None, lambda: self.now)
+    def __init__(self, error, *, outage_s=RESTART_S_MIN, slow_s=math.inf):
+        self.loop = new_loop()
+        self.router = Router(ENDPOINTS, self.connect, self.loop.time)
         self.caller = Caller(self.router, timeout=10, attempt_timeout=5)
-        for address in ENDPOINTS:
-            self.caller.record_failure(address, REFUSED)
-        self.now += outage_s
-        self.router.record_reopened_port(REOPENED)
+        self.error = error
+        self.opens_at = self.loop.time() + outage_s
+        self.slow_s = slow_s
+        self.handshakes = {}
 
-    def pick_after(self, error):
-        self.caller.record_failure(REOPENED, error)
-        return self.router.pick()
+    def connect(self, address):
+        return SimpleNamespace(unary=partial(self.answer, address))
 
-    def pick_after_hint(self):
-        self.router.record_response(REOPENED, {LEADER: LAST})
-        return self.router.pick()
+    async def answer(self, address, _method, _request, response_type, *, timeout, metadata):
+        if self.loop.time() < self.opens_at or not (self.handshakes or address == REOPENED):
+            raise REFUSED
+        if address not in self.handshakes:
+            self.handshakes[address] = self.loop.time()
+            self.router.record_reopened_port(address)
+        if address == REOPENED and self.loop.time() < self.handshakes[address] + self.slow_s:
+            await asyncio.sleep(timeout if self.error is TIMED_OUT else 0)
+            raise self.error
+        return response_type(), {LEADER: LAST}
+
+    def renew(self):
+        """Renew a default lease in the background, and return the seconds that this took."""
+        started_at = self.loop.time()
+        request = RenewRequest(idempotency={"key": "needs no session"})
+        self.loop.run(self.caller.write("Renew", request, RenewResponse, timeout=30, delay=0.01))
+        return self.loop.time() - started_at
 
 
 @pytest.mark.parametrize("error", [TIMED_OUT, Unavailable(OPEN_TIMED_OUT), NoLeader("electing")])
 def test_client_keeps_to_a_replica_that_is_only_slow(error):
-    assert Restart().pick_after(error) == REOPENED
+    restart = Restart(error, slow_s=9)
+    restart.renew()
+    assert list(restart.handshakes) == [REOPENED]
 
 
 @pytest.mark.parametrize("error", [REFUSED, NoLeader("cut off", leaderless_for=60)])
 def test_client_leaves_a_replica_that_has_stopped_or_is_cut_off(error):
-    assert Restart().pick_after(error) != REOPENED
+    assert Restart(error).renew() < RESTART_S_MIN + 1
 
 
-def test_client_leaves_a_replica_that_hangs_for_longer_than_a_surge():
-    restart = Restart()
-    restart.now += SURGE_S
-    assert restart.pick_after(TIMED_OUT) != REOPENED
-
-
-def test_second_port_that_reopens_does_not_move_the_client():
-    restart = Restart()
-    restart.router.record_reopened_port(FIRST)
-    assert restart.router.pick() == REOPENED
+@pytest.mark.parametrize("outage_s", [2, 6, 11, 15])
+def test_holder_leaves_a_hung_replica_before_its_lease_is_unconfirmed(outage_s):
+    assert Restart(TIMED_OUT, outage_s=outage_s).renew() < min(21, outage_s + SURGE_S + 1)
 
 
 def test_client_moves_to_the_leader_only_later():
-    restart = Restart()
-    assert restart.pick_after_hint() == REOPENED
-    restart.now += STAY_S_MAX
-    assert restart.pick_after_hint() == LAST
+    restart = Restart(TIMED_OUT, slow_s=0)
+    restart.renew()
+    assert restart.router.pick() == REOPENED
+    restart.loop.now += STAY_S_MAX
+    restart.renew()
+    assert restart.router.pick() == LAST
 
 
-def test_ordinary_failover_is_unaffected():
-    assert Restart(outage_s=1).pick_after(TIMED_OUT) != REOPENED
-    assert Restart(outage_s=1).pick_after_hint() == LAST
+def test_client_leaves_after_one_timeout_in_an_ordinary_failover():
+    restart = Restart(TIMED_OUT, outage_s=1)
+    assert restart.renew() < 7
 
 
 def test_slow_handshake_with_a_reopened_port_is_not_repeated(run, monkeypatch):

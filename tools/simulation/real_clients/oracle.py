@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 WARNING_SECONDS = 0.1
 """How much later than the expiry a warning may come."""
 RETRY_SECONDS = 2.0
-CONTACT_SECONDS = 3.0
-"""The time that a call may take after a fault, with the client's backoff."""
+CONTACT_SECONDS = 6.0
+"""The time that a call may take after a fault: the rest of a lost attempt's timeout, and a backoff."""
 
 
 @dataclass(eq=False)
