@@ -180,13 +180,14 @@ class Claims:
             return charge + Charge(awaits_claim=True)
         if charge.problem or not charge.resources:
             return charge
+        payer = self._payers.get(reference.claim)
+        other_payer = payer if payer and payer.key != pod.key else None
+        if other_payer and not other_payer.is_waiting:
+            return Charge(is_uncertain=True, relies_on_payer=True)
         if reference.claim in paid:
             return UNCERTAIN
-        payer = self._payers.get(reference.claim)
-        if payer is None or payer.key == pod.key:
-            return charge
         # It must run wherever the payer does, so only the payer may preempt.
-        return charge + UNCERTAIN if payer.is_waiting else UNCERTAIN
+        return charge + UNCERTAIN if other_payer else charge
 
 
 def _claim_keys(pod: Pod) -> list[str]:

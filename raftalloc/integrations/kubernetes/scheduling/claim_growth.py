@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU
@@ -30,11 +31,26 @@ class ClaimGrowth:
         self._update_node = update_node
         self._grown: set[str] = set()
         """The keys of the pods that may have more GPUs than their allocations."""
+        self._joining: dict[str, int] = {}
+        """The allocation ID of each pod that relies on a payer and is being ungated, by key."""
         self._lock = asyncio.Lock()
         view.pods.subscribe(self._on_pod)
 
+    def admit(self, pod: Pod, allocation_id: int) -> bool:
+        """Note that a pod is about to be ungated. Return False if the payer that it relies on has left."""
+        if not pod.charge.relies_on_payer:
+            return True
+        current = self._view.pods.items.get(pod.key)
+        if current is None or current.charge.resources[GPU] > pod.charge.resources[GPU]:
+            return False
+        self._joining[pod.key] = allocation_id
+        return True
+
     def _on_pod(self, key: str, old: Pod | None, new: Pod | None) -> None:
-        if not (new and new.claims and new.allocation_id) or new.has_succeeded:
+        if not (old and new and old.version == new.version):
+            self._joining.pop(key, None)
+        is_admitted = new and (new.allocation_id or key in self._joining)
+        if not (new and new.claims and is_admitted) or new.has_succeeded:
             return
         before = old.charge.resources[GPU] if old and old.allocation_id else 0
         if new.charge.resources[GPU] > before:
@@ -58,6 +74,7 @@ class ClaimGrowth:
         pod = view.pods.items.get(key)
         if pod is None or view.pins_pods:
             return
+        pod = replace(pod, allocation_id=pod.allocation_id or self._joining.get(key, 0))
         with suppress(Forbidden, InvalidRequest, Rejected):  # The supervisor retries, and reports.
             # The cache may not show yet that the allocation has just shrunk.
             allocation = await view.allocations.look_up(pod.allocation_id)

@@ -400,6 +400,8 @@ class Requester:
         approval = self.handover.approvals.get(agent) if allocation.node_id == UNPLACED else None
         barred_nodes = approval.barred if approval else ()
         affinity = await self._affinity.build(pod, allocation, barred_nodes)
+        if not self._supervisor.claim_growth.admit(pod, allocation.id):
+            return  # The change to the pod's charge starts another reconciliation.
         try:
             is_written = await pod_actions.ungate(self._view.api, pod, allocation, affinity)
         except ApiError as error:

@@ -34,7 +34,6 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     WorkQueue,
     for_each,
 )
-from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from raftalloc.integrations.kubernetes.scheduling.groups import GroupScheduler
 from raftalloc.integrations.kubernetes.scheduling.requester import Requester
 from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
@@ -74,7 +73,6 @@ class PodScheduler:
         self._nodes_settled = discovery.settled
         self._queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self._queue.add)
-        self._claim_growth = ClaimGrowth(view, discovery.reconcile)
         requeuer = Requeuer(view, self._members, recorder, self.actions, bind_timeout)
         self._supervisor = Supervisor(
             view,
@@ -111,7 +109,7 @@ class PodScheduler:
         # The cache may hold only a part of a gang that has just been granted.
         allocations = await self._view.allocations.read(agent) if is_group else []
         # This is the last wait before the pods are read, so no GPU is released that another has taken over.
-        await self._claim_growth.catch_up()
+        await self._supervisor.claim_growth.catch_up()
         if not is_group:
             allocations = self._view.allocations.of(agent)
         if self._members.is_outdated(agent):

@@ -45,6 +45,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     unix_time,
 )
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
+from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
@@ -103,6 +104,7 @@ class Supervisor:
         self._preemptors = preemptors
         self._update_node = update_node
         self.recharger = Recharger(view, recorder, update_node)
+        self.claim_growth = ClaimGrowth(view, update_node)
         self._unbound_since: dict[str, float] = {}
         """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
