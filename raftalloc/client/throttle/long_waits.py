@@ -17,7 +17,7 @@ from raftalloc.client.rpc.wait_log import (
     log_wait,
 )
 from raftalloc.client.throttle.driver import Driver, clock
-from raftalloc.errors import RaftallocError, Rejected
+from raftalloc.errors import RaftallocError, RateLimited
 
 if TYPE_CHECKING:
     from raftalloc.client.throttle.waiters import Waiter
@@ -67,8 +67,11 @@ def fail_if_deadlocked(driver: Driver, waiter: Waiter, blocked: asyncio.Abstract
     with suppress(RaftallocError, TimeoutError, CancelledError):
         if check.result(min(_EXPLAIN_TIMEOUT_S, waiter.deadline - clock())):
             message = "deadlock: this call blocks the event loop whose calls hold the slots of its rate limit"
+            # The same error as at the timeout, which a program may catch to fall back.
+            error = RateLimited("RATE_LIMITED", message, _AWAIT_REMEDY)
+            error.field = "concurrency"
             with driver.update() as state:
-                state.fail(waiter, Rejected("NO_CAPACITY", message, remedy=_AWAIT_REMEDY))
+                state.fail(waiter, error)
 
 
 async def _is_deadlocked(

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raftalloc import CallOutcome, RateLimited, Rejected, SyncResourceManager
+from raftalloc import CallOutcome, RateLimited, SyncResourceManager
 from raftalloc.client.rpc import wait_log
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
@@ -52,7 +52,7 @@ def wait_until_logged(manager, caplog, text):
 def test_blocking_call_fails_if_its_loop_holds_the_slot(manager, caplog, holder, model):
     async def scenario():
         async with call_async(manager, holder, model=model):
-            with pytest.raises(Rejected, match="deadlock") as caught:
+            with pytest.raises(RateLimited, match="deadlock") as caught:
                 call(manager)
         call(manager).settle()
         return caught.value
@@ -67,7 +67,7 @@ def test_blocking_call_fails_if_a_waiter_of_its_loop_gets_the_slot(manager):
         ahead = asyncio.create_task(call_async(manager))
         await asyncio.sleep(0)
         threading.Timer(0.2, permit.settle).start()
-        with pytest.raises(Rejected, match="deadlock"):
+        with pytest.raises(RateLimited, match="deadlock"):
             call(manager)
         (await ahead).settle()
 

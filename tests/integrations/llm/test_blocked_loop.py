@@ -20,7 +20,7 @@ def test_blocking_call_beside_an_open_stream_fails_with_the_remedy(team, provide
             base_url=f"{provider.url}/v1", api_key="unused", http_client=http
         )
         async with client, await create(client, stream=True):
-            with pytest.raises(openai.BadRequestError, match=r"deadlock.*ainvoke"):
+            with pytest.raises(openai.RateLimitError, match=r"deadlock.*ainvoke"):
                 create(team.client(openai))
 
     monkeypatch.setattr(wait_log, "REPORT_DELAY_S", 0.05)
