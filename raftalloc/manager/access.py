@@ -41,7 +41,7 @@ class AccessMixin(ManagerBase):
         binding = access_pb2.Binding(
             max_priority=_optional_priority(max_priority), strict=False, **names
         )
-        await self.client.access.bind(access_pb2.BindRequest(binding=binding))
+        await self._client.access.bind(access_pb2.BindRequest(binding=binding))
 
     async def unbind_role(
         self, principal: str, role: str = "", *, quota: str = "", pool: str = ""
@@ -53,7 +53,7 @@ class AccessMixin(ManagerBase):
         """
         names = _check_names(principal=principal, role=role, quota=quota, pool=pool)
         request = access_pb2.UnbindRequest(idempotency=None, **names)
-        return (await self.client.access.unbind(request)).changed_count
+        return (await self._client.access.unbind(request)).changed_count
 
     async def issue_token(
         self, principal: str, *, ttl: Duration = "24h", description: str = ""
@@ -61,7 +61,7 @@ class AccessMixin(ManagerBase):
         """Issue a bearer token that has the principal's bindings, for at most 366 days."""
         _check_names(principal=principal, description=description)
         ttl_ms = to_duration_ms(ttl, field="ttl")
-        return await access.issue_token(self.client, principal, ttl_ms, description)
+        return await access.issue_token(self._client, principal, ttl_ms, description)
 
     async def revoke_token(self, token_id: int) -> None:
         """Revoke a bearer token at once.
@@ -69,7 +69,7 @@ class AccessMixin(ManagerBase):
         Raises:
             Rejected: `UNKNOWN_TOKEN`.
         """
-        await self.client.access.revoke_token(
+        await self._client.access.revoke_token(
             access_pb2.RevokeTokenRequest(token_id=check_integer(token_id, field="token_id"))
         )
 
@@ -77,11 +77,11 @@ class AccessMixin(ManagerBase):
         """Revoke the certificate with this hexadecimal serial number, at once and for good."""
         _check_names(serial=serial, reason=reason)
         request = access_pb2.RevokeCertificateRequest(serial=serial, reason=reason)
-        await self.client.access.revoke_certificate(request)
+        await self._client.access.revoke_certificate(request)
 
     async def who_am_i(self) -> access_pb2.WhoAmIResponse:
         """Return this manager's principal, roles and permissions."""
-        return await self.client.access.who_am_i()
+        return await self._client.access.who_am_i()
 
     async def can_i(
         self,
@@ -94,7 +94,7 @@ class AccessMixin(ManagerBase):
         """Return whether this manager has a permission, such as `allocate`, for the given target."""
         names = _check_names(permission=permission, quota=quota, pool=pool)
         request = access_pb2.CanIRequest(priority=_optional_priority(priority), **names)
-        return (await self.client.access.can_i(request)).allowed
+        return (await self._client.access.can_i(request)).allowed
 
 
 def _check_names(**names: str) -> dict[str, str]:

@@ -55,7 +55,7 @@ class AnalyticsMixin(UsageMixin):
             step_ms=to_duration_ms(step, field="step"),
             **await self._select(since, until, quota, pool),
         )
-        return await self.client.analytics.trends(request)
+        return await self._client.analytics.trends(request)
 
     async def analyze_efficiency(
         self,
@@ -77,7 +77,7 @@ class AnalyticsMixin(UsageMixin):
             The use and waste of each kind, and a suggested size for each agent type.
         """
         request = analytics_pb2.EfficiencyRequest(**await self._select(since, until, quota, pool))
-        return await self.client.analytics.efficiency(request)
+        return await self._client.analytics.efficiency(request)
 
     async def analyze_bottlenecks(
         self,
@@ -104,7 +104,7 @@ class AnalyticsMixin(UsageMixin):
             raise InvalidRequest("limit", "is out of range", "use an integer from 1 to 1000")
         selection = await self._select(since, until, quota, pool)
         request = analytics_pb2.BottlenecksRequest(limit=limit, **selection)
-        return await self.client.analytics.bottlenecks(request)
+        return await self._client.analytics.bottlenecks(request)
 
     async def replay_bottleneck(
         self,
@@ -137,7 +137,7 @@ class AnalyticsMixin(UsageMixin):
             raise InvalidRequest("bottleneck", "is not a Bottleneck", remedy)
         from_ms = await self._resolve_past_ms(since, "since")
         now_ms = await self._resolve_past_ms("1ms", "until")
-        source = ClusterSource(self.client)
+        source = ClusterSource(self._client)
         return await replay_relief(source, bottleneck, from_ms, increase, until_ms=now_ms)
 
     async def analyze_forecast(
@@ -161,7 +161,7 @@ class AnalyticsMixin(UsageMixin):
             quota=check_name(quota, field="quota", optional=True),
             pool=check_name(pool, field="pool", optional=True),
         )
-        return await self.client.analytics.forecast(request)
+        return await self._client.analytics.forecast(request)
 
     async def analyze_cost(
         self,
@@ -202,7 +202,7 @@ class AnalyticsMixin(UsageMixin):
         )
         if since == "30d" and until is None:  # The server then chooses the start.
             request.ClearField("from_ms")
-        return await self.client.analytics.cost(request)
+        return await self._client.analytics.cost(request)
 
     async def set_prices(
         self,
@@ -224,7 +224,7 @@ class AnalyticsMixin(UsageMixin):
         """
         prices = build_price_list(rates, token_rates or {}, currency, timezone=timezone)
         await self._connect().flush_limiters()
-        await self.client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+        await self._client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
 
     async def update_prices(
         self,
@@ -247,7 +247,7 @@ class AnalyticsMixin(UsageMixin):
         await self._connect().flush_limiters()
         effective_ms = 0 if effective is None else to_epoch_ms(effective, field="effective")
         given = build_price_list(rates or {}, token_rates or {}, currency, effective_ms, timezone)
-        await update_prices(self.client.analytics, given)
+        await update_prices(self._client.analytics, given)
 
     async def get_prices(self) -> analytics_pb2.PriceList:
         """Get the cluster's price list.
@@ -255,7 +255,7 @@ class AnalyticsMixin(UsageMixin):
         Returns:
             The prices, in millionths of the currency unit.
         """
-        return (await self.client.analytics.get_prices()).prices
+        return (await self._client.analytics.get_prices()).prices
 
     async def _select(
         self, since: Duration | Timestamp, until: Duration | Timestamp | None, quota: str, pool: str

@@ -62,7 +62,7 @@ class AuditMixin(UsageMixin):
         records: list[AuditRecord] = []
         while True:
             request.page_size = min(limit - len(records), PAGE_SIZE)
-            page = await self.client.audit.read(request)
+            page = await self._client.audit.read(request)
             records += map(AuditRecord.from_proto, page.records)
             request.cursor = page.cursor
             if len(records) >= limit or not page.has_more:
@@ -100,7 +100,7 @@ class AuditMixin(UsageMixin):
         from raftalloc.client.handles.audit_export import write_export  # Slow to import.
 
         audit_filter = await self._audit_filter(since, until, principal, kinds, name)
-        return await write_export(self.client.audit, Path(path), audit_filter)
+        return await write_export(self._client.audit, Path(path), audit_filter)
 
     async def _audit_filter(
         self,

@@ -35,7 +35,7 @@ class DiagnosticsMixin(ManagerBase):
             request.request.CopyFrom(what.to_message())
         else:
             request.request_id = check_integer(what, field="what")
-        return await self.client.allocator.explain(request)
+        return await self._client.allocator.explain(request)
 
     async def what_if(
         self,
@@ -62,4 +62,4 @@ class DiagnosticsMixin(ManagerBase):
                 request.steps.add(allocate=step.to_message())
             else:
                 request.steps.append(step)
-        return await self.client.simulation.what_if(request)
+        return await self._client.simulation.what_if(request)

@@ -71,13 +71,13 @@ class FleetMixin(ManagerBase):
             attributes=dict(attributes or {}),
             static=static,
         )
-        response = await self.client.fleet.register_node(request)
-        for note in (*response.notes, *await check_subtypes(self.client.quotas, request.capacity)):
+        response = await self._client.fleet.register_node(request)
+        for note in (*response.notes, *await check_subtypes(self._client.quotas, request.capacity)):
             _log.warning("%s", note)
 
     async def list_nodes(self) -> list[Node]:
         """List the nodes and providers that the caller may see."""
-        return [Node.of(node) async for node in self.client.fleet.list_all_nodes()]
+        return [Node.of(node) async for node in self._client.fleet.list_all_nodes()]
 
     async def cordon(self, node_id: str) -> None:
         """Stop placing work on a node or provider. Its allocations continue.
@@ -86,7 +86,7 @@ class FleetMixin(ManagerBase):
             Rejected: `UNKNOWN_NODE`.
         """
         request = fleet_pb2.CordonRequest(node_id=check_name(node_id, field="node_id"))
-        await self.client.fleet.cordon(request)
+        await self._client.fleet.cordon(request)
 
     async def uncordon(self, node_id: str) -> None:
         """Place work on a node or provider again, and cancel its drain.
@@ -95,7 +95,7 @@ class FleetMixin(ManagerBase):
             Rejected: `UNKNOWN_NODE`.
         """
         request = fleet_pb2.UncordonRequest(node_id=check_name(node_id, field="node_id"))
-        await self.client.fleet.uncordon(request)
+        await self._client.fleet.uncordon(request)
 
     async def start_resource_tracking(
         self, *, node_id: str = "", attributes: Mapping[str, str] | None = None
@@ -162,7 +162,7 @@ class FleetMixin(ManagerBase):
             duration=duration,
             in_place=in_place,
         )
-        return (await self.client.fleet.drain(request)).reservation_id
+        return (await self._client.fleet.drain(request)).reservation_id
 
     async def migrate(
         self, allocation_id: int, *, to: str = "", deadline: Duration = 300
@@ -189,7 +189,7 @@ class FleetMixin(ManagerBase):
             to_node_id=to,
             grace_ms=grace_ms,
         )
-        return await self.client.allocator.migrate(request)
+        return await self._client.allocator.migrate(request)
 
     async def terminate(
         self, allocation_id: int, *, reason: str, pending_only: bool = False
@@ -210,7 +210,7 @@ class FleetMixin(ManagerBase):
             reason=reason,
             pending_only=pending_only,
         )
-        await self.client.allocator.terminate(request)
+        await self._client.allocator.terminate(request)
 
     async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
         """Plan migrations that even out node utilization, and optionally start them.
@@ -227,10 +227,10 @@ class FleetMixin(ManagerBase):
         """
         from raftalloc.client.handles import rebalance  # Slow to import.
 
-        plan = await rebalance.plan(self.client, max_moves=max_moves)
+        plan = await rebalance.plan(self._client, max_moves=max_moves)
         if not apply:
             return plan
-        plan = plan.with_results(await rebalance.apply(self.client, plan.moves))
+        plan = plan.with_results(await rebalance.apply(self._client, plan.moves))
         for result in plan.rejected:
             _log.warning(
                 "allocation %d was not moved: %s", result.move.allocation_id, result.refused

@@ -75,7 +75,7 @@ class PoolMixin(ManagerBase):
             consolidate=consolidate,
         )
         name = check_name(name, field="name")
-        return self._changed_pool(await pools.create(self.client, name, change))
+        return self._changed_pool(await pools.create(self._client, name, change))
 
     async def update_pool(
         self,
@@ -118,7 +118,7 @@ class PoolMixin(ManagerBase):
             remove_template=check_bool(remove_template, "remove_template"),
         )
         name = check_name(name, field="name")
-        return self._changed_pool(await pools.update(self.client, name, change))
+        return self._changed_pool(await pools.update(self._client, name, change))
 
     async def get_pool(self, name: str, *, at: int | Timestamp | None = None) -> Pool:
         """Return a pool's definition and utilization, now or `at` a past log index or time.
@@ -142,7 +142,9 @@ class PoolMixin(ManagerBase):
         """List the pools by name, now or `at` a past log index or time."""
         at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = pools_pb2.ListPoolsRequest(at_index=at_index, at_time_ms=at_time_ms)
-        return [self._to_pool(each) for each in (await self.client.pools.list_pools(request)).pools]
+        return [
+            self._to_pool(each) for each in (await self._client.pools.list_pools(request)).pools
+        ]
 
     async def delete_pool(self, name: str) -> None:
         """Delete a pool that has no members, and that no pending request or reservation names.
@@ -151,7 +153,7 @@ class PoolMixin(ManagerBase):
             Rejected: `UNKNOWN_POOL` or `POOL_IN_USE`.
         """
         request = pools_pb2.DeletePoolRequest(name=check_name(name, field="name"))
-        await self.client.pools.delete_pool(request)
+        await self._client.pools.delete_pool(request)
 
     async def move_nodes(
         self,
@@ -176,8 +178,8 @@ class PoolMixin(ManagerBase):
         """
         request = build_move_request(node_ids, to, running, deadline)
         if not dry_run:
-            return PoolMove.of(await self.client.pools.move_nodes(request))
-        outcome = await pools.simulate_move(self.client, request)
+            return PoolMove.of(await self._client.pools.move_nodes(request))
+        outcome = await pools.simulate_move(self._client, request)
         result = PoolMove.of(outcome.moved)
         return replace(result, events=tuple(outcome.events), events_count=outcome.events_count)
 
@@ -186,7 +188,7 @@ class PoolMixin(ManagerBase):
         request = pools_pb2.GetPoolRequest(
             name=check_name(name, field="name"), at_index=at_index, at_time_ms=at_time_ms
         )
-        return await self.client.pools.get_pool(request)
+        return await self._client.pools.get_pool(request)
 
     def _changed_pool(self, response: pools_pb2.SetPoolResponse) -> Pool:
         name = response.pool.spec.name

@@ -95,15 +95,15 @@ class QuotaMixin(ManagerBase):
         }
         changes |= {"weight": weight} if parse_weight(weight) else {}
         await self._connect().flush_limiters()
-        quota, known = await quotas.prepare_update(self.client.quotas, name, changes)
+        quota, known = await quotas.prepare_update(self._client.quotas, name, changes)
         before = definition_from_usage(known, name)
         if rules or quota.allowance != before.allowance:
-            response = await quotas.apply_definition(self.client.quotas, quota)
+            response = await quotas.apply_definition(self._client.quotas, quota)
         else:  # SetQuota keeps the other settings, so it cannot conflict with a concurrent update.
             request = quotas_pb2.SetQuotaRequest(
                 agent_type=name, parent=quota.parent, limits=quota.limits, weight=quota.weight
             )
-            response = await self.client.quotas.set_quota(request)
+            response = await self._client.quotas.set_quota(request)
         if not parent and before.parent not in ("", "root"):
             _log.warning(
                 "quota %s moved from %s to root; to keep its parent, pass parent= or use update_quota",
@@ -113,7 +113,7 @@ class QuotaMixin(ManagerBase):
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(quota)
         is_new = known is None or known.implicit
-        for warning in await quotas.check_namesakes(self.client.quotas, name, is_new=is_new):
+        for warning in await quotas.check_namesakes(self._client.quotas, name, is_new=is_new):
             _log.warning("%s", warning)
         if known is not None:  # A program's first set-up should not wait for a report.
             await self._warn_about_budgets(known, response.quota)
@@ -144,7 +144,7 @@ class QuotaMixin(ManagerBase):
         name = check_name(agent_type, field="agent_type")
         changes = settings | ({"limits": resources} if resources else {})
         await self._connect().flush_limiters()
-        response, known = await quotas.merge_quota(self.client.quotas, name, changes)
+        response, known = await quotas.merge_quota(self._client.quotas, name, changes)
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
         await self._warn_about_budgets(known, response.quota)
@@ -159,11 +159,11 @@ class QuotaMixin(ManagerBase):
         request = quotas_pb2.DeleteQuotaRequest(
             agent_type=check_name(agent_type, field="agent_type")
         )
-        await self.client.quotas.delete_quota(request)
+        await self._client.quotas.delete_quota(request)
         self._connect().refresh_limiters("")
 
     async def _warn_about_kinds(self, quota: quotas_pb2.QuotaNode) -> None:
-        for warning in await quotas.check_kinds(self.client.usage, [quota]):
+        for warning in await quotas.check_kinds(self._client.usage, [quota]):
             _log.warning("%s", warning)
 
     async def _warn_about_budgets(
@@ -175,7 +175,7 @@ class QuotaMixin(ManagerBase):
 
         before = {old.agent_type: old.allowance}
         after = {new.agent_type: new.allowance}
-        for warning in await check_budgets(self.client, before, after, adjust_call):
+        for warning in await check_budgets(self._client, before, after, adjust_call):
             _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:
@@ -196,7 +196,7 @@ class QuotaMixin(ManagerBase):
         """
         message = parse_adjustment(check_name(name, field="name"), rule, field="rule")
         quota = check_name(agent_type, field="agent_type")
-        return QuotaUsage((await quotas.put_adjustment(self.client.quotas, quota, message)).quota)
+        return QuotaUsage((await quotas.put_adjustment(self._client.quotas, quota, message)).quota)
 
     async def remove_quota_rule(self, agent_type: str, name: str) -> QuotaUsage:
         """Remove an adjustment rule and revert its effect immediately.
@@ -213,7 +213,7 @@ class QuotaMixin(ManagerBase):
             Rejected: `UNKNOWN_QUOTA`, or `QUOTA_CHANGED` after a concurrent update.
         """
         quota = check_name(agent_type, field="agent_type")
-        return QuotaUsage((await quotas.remove_adjustment(self.client.quotas, quota, name)).quota)
+        return QuotaUsage((await quotas.remove_adjustment(self._client.quotas, quota, name)).quota)
 
     async def delegate_budget(
         self,
@@ -263,7 +263,7 @@ class QuotaMixin(ManagerBase):
             quota=check_name(quota, field="quota", optional=True),
             ttl_ms=to_duration_ms(ttl, field="ttl"),
         )
-        return Delegation((await self.client.quotas.delegate_budget(request)).delegation_id, token)
+        return Delegation((await self._client.quotas.delegate_budget(request)).delegation_id, token)
 
     async def return_budget(self, delegation: Delegation | int, /) -> None:
         """End a delegation and its sub-delegations, returning their unspent budget.
@@ -275,7 +275,7 @@ class QuotaMixin(ManagerBase):
             Rejected: `UNKNOWN_DELEGATION`, or `WRONG_OWNER` if another principal owns it.
         """
         delegation_id = check_integer(getattr(delegation, "id", delegation), field="delegation")
-        await self.client.quotas.return_budget(
+        await self._client.quotas.return_budget(
             quotas_pb2.ReturnBudgetRequest(delegation_id=delegation_id)
         )
 
@@ -301,7 +301,7 @@ class QuotaMixin(ManagerBase):
         """
         request = build_spending_adjustment(agent_type, kind, amount, reason, workflow_id)
         await self._connect().flush_limiters()
-        await self.client.quotas.adjust_spending(request)
+        await self._client.quotas.adjust_spending(request)
         return await self.get_quota_usage(agent_type)
 
     async def get_quota_usage(
@@ -327,7 +327,7 @@ class QuotaMixin(ManagerBase):
             at_time_ms=at_time_ms,
         )
         await self._connect().flush_limiters()
-        return QuotaUsage((await self.client.quotas.get_quota_usage(request)).quota)
+        return QuotaUsage((await self._client.quotas.get_quota_usage(request)).quota)
 
     async def get_quota_tree(
         self, under: str = "root", *, agents: bool = False, at: int | Timestamp | None = None
@@ -356,7 +356,7 @@ class QuotaMixin(ManagerBase):
             at_time_ms=at_time_ms,
         )
         await self._connect().flush_limiters()
-        response = await self.client.quotas.list_quotas(request)
+        response = await self._client.quotas.list_quotas(request)
         agents_by_quota: dict[str, list[quotas_pb2.AgentUsage]] = {}
         for agent in response.agents:
             agents_by_quota.setdefault(agent.quota, []).append(agent)

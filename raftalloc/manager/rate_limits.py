@@ -149,7 +149,7 @@ class RateLimitMixin(ManagerBase):
             each_agent=each_agent,
             nested=nested,
         )
-        response = await self.client.throttle.set_limit(request)
+        response = await self._client.throttle.set_limit(request)
         self._connect().refresh_limiters(name)
         for warning in pattern_warnings(request.limit):
             _log.warning("%s", warning)
@@ -172,12 +172,12 @@ class RateLimitMixin(ManagerBase):
             Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
         """
         request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent_id, each_agent))
-        return RateLimit.of((await self.client.throttle.get_limit(request)).status)
+        return RateLimit.of((await self._client.throttle.get_limit(request)).status)
 
     async def list_rate_limits(self, name: str = "") -> list[RateLimit]:
         """List the limits of the provider `name`, or of all providers."""
         request = throttle_pb2.ListLimitsRequest(name=check_name(name, field="name", optional=True))
-        return list(map(RateLimit.of, (await self.client.throttle.list_limits(request)).limits))
+        return list(map(RateLimit.of, (await self._client.throttle.list_limits(request)).limits))
 
     async def delete_rate_limit(
         self, name: str, *, quota: str = "", agent_id: str = "", each_agent: bool = False
@@ -190,7 +190,7 @@ class RateLimitMixin(ManagerBase):
         request = throttle_pb2.DeleteLimitRequest(
             **check_limit_key(name, quota, agent_id, each_agent)
         )
-        await self.client.throttle.delete_limit(request)
+        await self._client.throttle.delete_limit(request)
         self._connect().refresh_limiters(name)
         known = self._known_limits.get(name, set())
         known.discard((quota, agent_id, each_agent))
@@ -201,11 +201,11 @@ class RateLimitMixin(ManagerBase):
         from raftalloc.manager.change_warnings import check_coverage, read_limits  # Slow to import.
 
         with suppress(RaftallocError):  # The change itself has succeeded.
-            limits = await read_limits(self.client, name)
+            limits = await read_limits(self._client, name)
             self._known_limits[name] = {
                 (each.quota, each.agent_id, each.each_agent) for each in limits
             }
-            for warning in await check_coverage(self.client, name, limits):
+            for warning in await check_coverage(self._client, name, limits):
                 _log.warning("%s", warning)
 
     async def resume_provider(self, name: str, *, quota: str = "") -> None:
@@ -220,7 +220,7 @@ class RateLimitMixin(ManagerBase):
             name=check_name(name, field="name"),
             quota=check_name(quota, field="quota", optional=True),
         )
-        await self.client.throttle.resume_provider(request)
+        await self._client.throttle.resume_provider(request)
         self._connect().refresh_limiters(name)
 
 

@@ -70,18 +70,18 @@ class SchedulingMixin(ManagerBase):
             All settings after the update, with durations in seconds.
         """
         request = build_set_queue_request(**settings)
-        return QueueSettings.of((await self.client.queue.set_queue(request)).settings)
+        return QueueSettings.of((await self._client.queue.set_queue(request)).settings)
 
     async def get_queue(self) -> QueueSettings:
         """Return the cluster-wide queue settings, with durations in seconds."""
-        return QueueSettings.of((await self.client.queue.get_queue()).settings)
+        return QueueSettings.of((await self._client.queue.get_queue()).settings)
 
     async def list_queue(self) -> list[PendingRequest]:
         """List the pending requests that the caller may see, in scheduling order."""
         request = queue_pb2.ListQueueRequest(page_size=PAGE_SIZE, without_estimates=True)
         pending: dict[int, PendingRequest] = {}  # A request can move to the next page meanwhile.
         while True:
-            page = await self.client.queue.list_queue(request)
+            page = await self._client.queue.list_queue(request)
             pending |= {row.request.request_id: PendingRequest.of(row.request) for row in page.rows}
             if not page.next_page_after:
                 return list(pending.values())
@@ -103,7 +103,7 @@ class SchedulingMixin(ManagerBase):
             request_id=check_integer(request_id, field="request_id"),
             priority=parse_priority(priority),
         )
-        await self.client.queue.prioritize(request)
+        await self._client.queue.prioritize(request)
 
     async def reserve_resources(
         self,
@@ -200,8 +200,8 @@ class SchedulingMixin(ManagerBase):
         try:
             response = await self._session().reserve(message)
         except Rejected as error:
-            return Reservation(self.client, None, Refusal.of_error(error))
-        reservation = Reservation(self.client, response.reservation)
+            return Reservation(self._client, None, Refusal.of_error(error))
+        reservation = Reservation(self._client, response.reservation)
         for each in reservation.occurrences:
             if not each.reservation_id:
                 _log.warning(
@@ -218,8 +218,10 @@ class SchedulingMixin(ManagerBase):
         Raises:
             Rejected: `UNKNOWN_RESERVATION` if it does not exist or has ended.
         """
-        request = reservations_pb2.GetReservationRequest(id=await find_id(self.client, reservation))
-        return Reservation(self.client, (await self.client.reservations.get(request)).reservation)
+        request = reservations_pb2.GetReservationRequest(
+            id=await find_id(self._client, reservation)
+        )
+        return Reservation(self._client, (await self._client.reservations.get(request)).reservation)
 
     async def trigger_reservations(self, name: str) -> int:
         """Fire the reservations created with `on_trigger=name`, regardless of owner.
@@ -233,7 +235,7 @@ class SchedulingMixin(ManagerBase):
             Rejected: `UNKNOWN_TRIGGER` if none is waiting for the name.
         """
         request = reservations_pb2.TriggerRequest(name=check_name(name, field="name"))
-        return (await self.client.reservations.trigger(request)).fired_count
+        return (await self._client.reservations.trigger(request)).fired_count
 
     async def resume_scheduling(self) -> bool:
         """Leave recovery mode, in which timers and admission are paused. See docs/guides/runbook.md.
@@ -245,7 +247,7 @@ class SchedulingMixin(ManagerBase):
             Rejected: The cause of the failure has not been removed. Scheduling stays paused.
         """
         request = admin_pb2.ResumeSchedulingRequest()
-        return (await self.client.admin.resume_scheduling(request)).resumed
+        return (await self._client.admin.resume_scheduling(request)).resumed
 
     async def confirm_time(self) -> bool:
         """Resume retention after cluster time has moved forward by over 30 days.
@@ -256,7 +258,7 @@ class SchedulingMixin(ManagerBase):
             Whether retention was suspended.
         """
         request = admin_pb2.ConfirmTimeRequest()
-        return (await self.client.admin.confirm_time(request)).step_ms > 0
+        return (await self._client.admin.confirm_time(request)).step_ms > 0
 
     async def raise_rules(self) -> int:
         """Switch the cluster to the newest rules version. This cannot be undone.
@@ -269,6 +271,6 @@ class SchedulingMixin(ManagerBase):
         Raises:
             Rejected: Not every replica supports the version yet.
         """
-        status = await self.client.admin.status()
+        status = await self._client.admin.status()
         request = admin_pb2.RaiseRulesRequest(version=status.rules_supported)
-        return (await self.client.admin.raise_rules(request)).rules_version
+        return (await self._client.admin.raise_rules(request)).rules_version

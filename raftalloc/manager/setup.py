@@ -26,7 +26,7 @@ class SetupMixin(ManagerBase):
         from raftalloc.config.writer import to_yaml
         from raftalloc.server.setup.sections import export_setup
 
-        return to_yaml(await export_setup(self.client, _log.warning))
+        return to_yaml(await export_setup(self._client, _log.warning))
 
     async def apply_config(
         self, path: str | Path, *, prune: bool = False, dry_run: bool = False
@@ -50,16 +50,16 @@ class SetupMixin(ManagerBase):
         from raftalloc.server.setup.plan import Plan
 
         plan = Plan(load_config(path, {}, embedded=True), prune=prune)
-        await plan.compare(self.client)
+        await plan.compare(self._client)
         plan.check_reservations()
         rejections = []
         if not dry_run:
-            await plan.check_allowed(self.client)
+            await plan.check_allowed(self._client)
             await self._connect().flush_limiters()
-            before = await read_quotas(self.client)
-            rejections = await plan.apply(self.client, lambda change: _log.info("%s", change))
-            after = await read_quotas(self.client)
-            for warning in await check_budgets(self.client, before, after, adjust_call):
+            before = await read_quotas(self._client)
+            rejections = await plan.apply(self._client, lambda change: _log.info("%s", change))
+            after = await read_quotas(self._client)
+            for warning in await check_budgets(self._client, before, after, adjust_call):
                 _log.warning("%s", warning)
         for problem in (*plan.notes, *rejections[1:]):
             _log.warning("%s", problem)

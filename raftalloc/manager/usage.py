@@ -56,7 +56,7 @@ class UsageMixin(ManagerBase):
         """
         at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
-        return UtilizationMetrics(await self.client.usage.utilization(request, stale=stale))
+        return UtilizationMetrics(await self._client.usage.utilization(request, stale=stale))
 
     async def usage_report(
         self,
@@ -97,7 +97,7 @@ class UsageMixin(ManagerBase):
             else await self._resolve_past_ms(until, "until")
         )
         request = build_report_request(by, start, end, level=level, rates=rates, billing=billing)
-        report = UsageReport.of(by, await self.client.usage.report(request, timeout=timeout))
+        report = UsageReport.of(by, await self._client.usage.report(request, timeout=timeout))
         for warning in report.warnings:
             _log.warning("usage report: %s", warning)
         return report
@@ -135,7 +135,7 @@ class UsageMixin(ManagerBase):
         )
         records = AllocationHistory()
         complete_from_ms = from_ms
-        async for page in self.client.events.history_pages(request, timeout=timeout):
+        async for page in self._client.events.history_pages(request, timeout=timeout):
             records.until = records.until or to_datetime(page.to_ms)
             complete_from_ms = max(complete_from_ms, page.complete_from_ms)
             records += map(HistoryRecord.of, page.rows)
@@ -167,7 +167,7 @@ class UsageMixin(ManagerBase):
             workflow_id=check_name(workflow_id, field="workflow_id", optional=True),
             agent_id=check_name(agent_id, field="agent_id", optional=True),
         )
-        response, truncated = await self.client.events.timeline_latest(request, limit)
+        response, truncated = await self._client.events.timeline_latest(request, limit)
         events = Timeline(map(TimelineEvent.of, reversed(response.events)))
         events.complete_from = to_datetime(response.complete_from_ms)
         events.truncated = truncated
@@ -194,7 +194,7 @@ class UsageMixin(ManagerBase):
         """Resolve a timestamp, or a duration before now on the cluster clock."""
         if isinstance(value, date) or (isinstance(value, str) and not is_relative_time(value)):
             return to_epoch_ms(value, field=field)
-        now_ms = (await self.client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
+        now_ms = (await self._client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
         if isinstance(value, str):
             return to_epoch_ms(value, field=field, now_ms=now_ms, past=True)
         return max(0, now_ms - to_duration_ms(value, field=field))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import signal
 import threading
@@ -23,6 +24,20 @@ from tests.manager.fleet import START, gpu_request, list_allocations, register_f
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+
+def test_wrapped_manager_can_be_awaited_on_the_programs_loops(make):
+    async def scenario():
+        await manager.asynchronous.set_quota("mixed", {"gpu": 2})
+        async with await manager.asynchronous.allocate_resources(gpu_request("mixed")) as held:
+            assert [each.id for each in manager.allocations_of("mixed")] == [held.id]
+        assert manager.run(manager.asynchronous.client.fleet.list_nodes()).nodes
+
+    with make().sync as manager:
+        manager.run(register_fleet(manager.asynchronous))
+        for _ in range(2):
+            asyncio.run(scenario(), debug=True)  # This raises if a loop is used across threads.
+        assert manager.allocations_of("mixed") == []
 
 
 def test_sync_manager_works_without_an_event_loop(make):
