@@ -53,10 +53,10 @@ class Job:
         self._pid = 0
         self._start_error = errno.ECHILD
         self._stop_signal = 0
+        self._caller_ignores_reads = terminal.stop_ignoring_reads()
         self._reaper, self._timeouts, self._reports = _start_reaper(command, environment)
-        signal.signal(
-            signal.SIGCHLD, signal.SIG_DFL
-        )  # An inherited SIG_IGN discards exit statuses.
+        # An inherited SIG_IGN discards exit statuses.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self.set_timeout(timeout_s)
         self._read_reports()
         if not self._pid:
@@ -110,7 +110,8 @@ class Job:
         if not self._has_reaper and self.exit_code is None:  # Someone killed the reaper.
             self.send(signal.SIGKILL)
             self.exit_code = SIGNAL_EXIT_BASE + signal.SIGKILL
-        stop_signal, self._stop_signal = self._stop_signal, 0
+        stop_signal = self._stop_signal or self._terminal.find_ignored_access()
+        self._stop_signal = 0
         if stop_signal and self.exit_code is None:
             self._on_stop(stop_signal)
         return self._has_reaper
@@ -181,7 +182,8 @@ class Job:
         """Do what the kernel would if the command were in the caller's process group."""
         if self._terminal.lend():
             self.send(signal.SIGCONT)
-        elif terminal.is_caller_orphaned():  # Nobody can type `fg`, so the access must fail.
+        elif self._caller_ignores_reads or terminal.is_caller_orphaned():
+            # The caller cannot stop and wait for `fg`, so the access must fail.
             self._terminal.close()
             self._tell_reaper(reaper.ORPHAN)
         else:

@@ -25,6 +25,8 @@ _KEY_LISTENER: Final = (
     "trap '' HUP TERM USR1 USR2 TSTP TTIN TTOU; trap 'exit 2' INT; trap 'exit 3' QUIT; echo; read _"
 )
 """Joins the job's group, and exits with the number of the first of `KEY_SIGNALS` that the group gets."""
+_IGNORED: Final = b"\nSigIgn:"
+_PENDING: Final = b"\nShdPnd:"
 
 
 class SharedTerminal:
@@ -33,6 +35,20 @@ class SharedTerminal:
     def __init__(self, job_group: int) -> None:
         self._job_group = job_group
         self._listener: subprocess.Popen[bytes] | None = None
+        self._probe = None if _foreground() is None else _start_probe(job_group)
+        if self._probe and signal.SIGTTIN in _read_signals(job_group, _IGNORED):
+            os.killpg(job_group, signal.SIGCONT)  # Repeat an access that came before the probe.
+
+    def find_ignored_access(self) -> int:
+        """Return an access signal that stopped the command's children but not the command, or 0.
+
+        `timeout`, for example, ignores these signals.
+        """
+        pending = _read_signals(self._probe.pid, _PENDING) if self._probe else set()
+        for signum in pending.intersection(ACCESS_SIGNALS):
+            if signum in _read_signals(self._job_group, _IGNORED):
+                return signum
+        return 0
 
     def lend(self) -> bool:
         """Put the job in the foreground, unless its caller is in the background."""
@@ -71,6 +87,16 @@ class SharedTerminal:
     def close(self) -> None:
         self.take_back()
         self._stop_listening()
+        probe, self._probe = self._probe, None
+        if probe is not None:
+            probe.kill()
+            probe.communicate()
+
+    def _is_job_a_shell(self) -> bool:
+        """Return whether the command does job control, so that its keys would not reach a caller."""
+        if signal.getsignal(signal.SIGTSTP) == signal.SIG_IGN:  # Any command inherits that.
+            return False
+        return {signal.SIGTSTP, signal.SIGTTOU} <= _read_signals(self._job_group, _IGNORED)
 
     def _listen(self) -> None:
         if self._listener is not None:
@@ -93,7 +119,7 @@ class SharedTerminal:
             return False
         listener.send_signal(signal.SIGCONT)
         listener.communicate()
-        if listener.returncode not in KEY_SIGNALS:
+        if listener.returncode not in KEY_SIGNALS or self._is_job_a_shell():
             return False
         _send_with_action(-os.getpgrp(), listener.returncode, signal.SIG_IGN)
         return True
@@ -105,6 +131,17 @@ class SharedTerminal:
             os.killpg(os.getpgrp(), signal.SIGCONT)
         else:
             suspend_in_background(os.getpid(), signum)
+
+
+def stop_ignoring_reads() -> bool:
+    """Keep a job on a terminal from inheriting an ignored SIGTTIN, and return whether it would have.
+
+    A shell ignores it in `$(...)`. The job's reads would then fail instead of asking for the terminal.
+    """
+    is_ignored = signal.getsignal(signal.SIGTTIN) == signal.SIG_IGN and _foreground() is not None
+    if is_ignored:
+        signal.signal(signal.SIGTTIN, lambda *_: None)
+    return is_ignored
 
 
 def suspend(pid: int, signum: int) -> None:
@@ -141,6 +178,32 @@ def _is_caller_in_foreground() -> bool:
     lineages = list(filter(None, map(host.ancestors, host.group_members(group))))
     # A `run` that was killed leaves the terminal with an empty group.
     return not lineages or any(map(callers.intersection, lineages))
+
+
+def _start_probe(group: int) -> subprocess.Popen[bytes] | None:
+    """Add an idle process to a group. It blocks signals, so a stop stays pending until SIGCONT."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        return subprocess.Popen(
+            ["/bin/cat"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            process_group=group,
+        )
+    except OSError:  # The group has no members left.
+        return None
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _read_signals(pid: int, field: bytes) -> set[int]:
+    """Return a set of signals from a process's status. Without Linux, it is empty."""
+    with suppress(OSError, IndexError):
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        mask = int(status.partition(field)[2].split()[0], 16)
+        return {bit + 1 for bit in range(mask.bit_length()) if mask & (1 << bit)}
+    return set()
 
 
 def _send_with_action(pid: int, signum: int, own_action: signal.Handlers) -> None:

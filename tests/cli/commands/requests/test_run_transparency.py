@@ -208,6 +208,31 @@ def test_job_that_no_shell_can_continue_fails_to_read_the_terminal(shell):
     shell.expect("Input/output error")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "echo $($RUN sed 's/^/got /;q')",
+        "$RUN timeout 600 sed 's/^/got /;q'",
+        heavy("$RUN timeout 600 sh -c 'sleep .3; stty echo; read a; echo got $a'"),
+    ],
+)
+def test_job_reads_the_terminal_although_stop_signals_are_ignored(shell, command):
+    shell.sendline(command)
+    shell.sendline("answer")
+    shell.expect("got answer")
+    shell.expect(PROMPT)
+
+
+@pytest.mark.parametrize("inner", ["bash --norc", heavy("sh")])
+def test_ctrl_c_in_an_interactive_shell_spares_its_caller(shell, inner):
+    shell.sendline(rf"""sh -c "$RUN env PS1=in'ner>' {inner}; echo status \$?" """)
+    shell.expect("inner>")
+    shell.send("\x03")
+    shell.expect("inner>")
+    shell.sendline("sleep .5; exit 0")
+    assert shell.expect(["status 0", PROMPT]) == 0
+
+
 @pytest.mark.heavy
 class TestGuide:
     @pytest.fixture
