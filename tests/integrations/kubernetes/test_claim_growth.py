@@ -1,6 +1,7 @@
 """The payer of a shared claim leaves at the moment when another pod joins it."""
 
-from unittest.mock import AsyncMock
+from collections import Counter
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
+from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container
@@ -50,3 +52,15 @@ def test_pod_that_is_being_ungated_takes_the_charge_over(view, run):
     run(growth.catch_up())
     (request,) = view.client.allocator.rebind.call_args.args
     assert request.resources["gpu"] == 1000
+
+
+def test_stale_copy_of_an_allocation_does_not_undo_a_takeover(view, run):
+    supervisor = Supervisor(
+        view, Mock(), Counter(), Mock(), preemptors=Mock(), update_node=AsyncMock()
+    )
+    payer = view.pods.items["team/payer"]
+    current = Allocation(id=1, agent_id=payer.agent, node_id="node", resources=payer.resources)
+    stale = Allocation(id=1, agent_id=payer.agent, node_id="other", resources={"cpu": 1000})
+    view.client.allocator.get.return_value.allocation = current
+    run(supervisor.check(payer, stale))
+    assert not view.client.allocator.rebind.called

@@ -7,7 +7,7 @@ when it was started by a controller that did not count claims.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,7 @@ from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
@@ -35,6 +35,10 @@ class ClaimGrowth:
         """The allocation ID of each pod that relies on a payer and is being ungated, by key."""
         self._lock = asyncio.Lock()
         view.pods.subscribe(self._on_pod)
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self._grown)
 
     def admit(self, pod: Pod, allocation_id: int) -> bool:
         """Note that a pod is about to be ungated. Return False if the payer that it relies on has left."""
@@ -58,8 +62,13 @@ class ClaimGrowth:
 
     async def catch_up(self) -> None:
         """Return once every growth that the pod cache shows has been charged or refused."""
-        if not (self._grown or self._lock.locked()):
-            return
+        if self._grown or self._lock.locked():
+            async with self.paused():
+                pass
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Catch up, and charge no further growth during the block."""
         async with self._lock:
             while keys := list(self._grown):
                 self._grown.clear()
@@ -68,6 +77,7 @@ class ClaimGrowth:
                 except Exception:
                     self._grown.update(keys)
                     raise
+            yield
 
     async def _charge(self, key: str) -> None:
         view = self._view

@@ -128,6 +128,22 @@ class Supervisor:
 
     async def check(self, pod: Pod, allocation: Allocation) -> float | None:
         """Check a pod that has its allocation."""
+        is_in_step = pod.node in ("", allocation.node_id) and pod.resources == dict(
+            allocation.resources
+        )
+        if is_in_step or all(claim.template for claim in pod.claims):
+            return await self._check(pod, allocation)
+        # A move or resize from stale values could undo a takeover, and leave a shared claim unpaid.
+        async with self.claim_growth.paused():
+            current = await self._view.allocations.look_up(allocation.id)
+            has_ended = not current.id or current.state == Allocation.STATE_ENDED
+            if has_ended or self._view.pods.items.get(pod.key) != pod:
+                return CATCH_UP_SECONDS
+            if self.claim_growth.is_behind:
+                return CATCH_UP_SECONDS
+            return await self._check(pod, current)
+
+    async def _check(self, pod: Pod, allocation: Allocation) -> float | None:
         if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.
             return await self.check_unallocated(pod)
         if pod.deletion:
