@@ -66,11 +66,16 @@ groups:
           summary: "{{ $labels.job }} held at least {{ $value }} elections in 15 minutes."
           runbook: docs/guides/runbook.md#raftallocfrequentelections
 
+      # A busy leader with quick calls still has room: under more load, more calls share each log entry.
       - alert: RaftallocLeaderNearCapacity
         expr: |
           max by (job) (
             rate(process_cpu_seconds_total[5m]) and on (job, instance) raftalloc_raft_is_leader == 1
           ) > 0.8
+          unless
+            sum by (job) (rate(raftalloc_rpc_seconds_bucket{method=~"Allocator/(Allocate|Apply|Release)",le="0.05"}[5m]))
+            / sum by (job) (rate(raftalloc_rpc_seconds_count{method=~"Allocator/(Allocate|Apply|Release)"}[5m]))
+            > 0.9
         for: 15m
         labels: {severity: warning}
         annotations:
