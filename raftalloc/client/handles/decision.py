@@ -26,8 +26,8 @@ class Decision:
     @property
     def has_ended_unused(self) -> bool:
         """Whether the request lapsed, or all of its grant ended before the client learned of it."""
+        if self.has_lapsed:
+            return True
         if self.allocations:
             return all(each.state == each.STATE_ENDED for each in self.allocations)
-        return self.has_lapsed or (
-            self.refusal is not None and self.refusal.code == "ALREADY_ENDED"
-        )
+        return self.refusal is not None and self.refusal.code == "ALREADY_ENDED"

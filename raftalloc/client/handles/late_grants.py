@@ -12,8 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.cleanup import build_renew_request
+from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, LEASE_EXPIRED
-from raftalloc.client.handles.replacements import follow_migrations
+from raftalloc.client.handles.replacements import follow_migrations, release_with_replacements
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Rejected
 
@@ -28,12 +29,22 @@ RENEWALS_MAX: Final = 3
 
 
 async def renew_if_late(client: Client, decision: Decision, deadline: WaitDeadline) -> Decision:
-    """Return the decision with at least half of each lease left, or with the members that have ended."""
+    """Return the decision with at least half of each lease left, or with the members that have ended.
+
+    If a member has expired, the others are released, so that the caller can repeat its request.
+    """
     for _ in range(RENEWALS_MAX):
         if not _may_be_late(decision):
             break
         decision = await deadline.read(partial(_renew_members, client, decision))
-    return decision
+    if not any(each.end_reason == LEASE_EXPIRED for each in decision.allocations):
+        return decision
+    survivors = [each for each in decision.allocations if each.state != each.STATE_ENDED]
+    if survivors:
+        await deadline.read(
+            partial(call_each, survivors, partial(release_with_replacements, client))
+        )
+    return replace(decision, has_lapsed=True)
 
 
 def _may_be_late(decision: Decision) -> bool:
@@ -49,8 +60,7 @@ def _may_be_late(decision: Decision) -> bool:
 async def _renew_members(client: Client, decision: Decision) -> Decision:
     sent_at = loop_time()
     members = await asyncio.gather(*(_renew(client, each) for each in decision.allocations))
-    has_lapsed = all(each.end_reason == LEASE_EXPIRED for each in members)
-    return replace(decision, allocations=tuple(members), has_lapsed=has_lapsed, leased_at=sent_at)
+    return replace(decision, allocations=tuple(members), leased_at=sent_at)
 
 
 async def _renew(client: Client, member: types_pb2.Allocation) -> types_pb2.Allocation:

@@ -10,6 +10,8 @@ from raftalloc.client.handles.pending import GONE_CODES
 from raftalloc.errors import Forbidden, Rejected
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.client.client import Client
 
 
@@ -29,6 +31,27 @@ async def release_replacements(client: Client, replacement_id: int) -> None:
     """Release a replacement and any later ones. An ID of 0 means that there is none."""
     if replacement_id and (replacement := await look_up(client, replacement_id)).fencing_token:
         await release_with_replacements(client, replacement)
+
+
+async def with_replacements(
+    client: Client, members: Sequence[types_pb2.Allocation], request_id: int, count: int
+) -> tuple[types_pb2.Allocation, ...]:
+    """Complete a request's live members by the replacements of those that have migrated.
+
+    Each lookup searches the history, so this stops at the first member that is missing for another reason.
+    """
+    by_member_id = {each.id: each for each in members}
+    for member_id in range(request_id, request_id + max(count, 1)):
+        if member_id in by_member_id:
+            continue
+        original = await look_up(client, member_id)
+        if original.request_id != request_id or not original.replacement_id:
+            break
+        latest = await follow_migrations(client, original.replacement_id)
+        if latest.state == latest.STATE_ENDED or not latest.fencing_token:
+            break
+        by_member_id[member_id] = latest
+    return tuple(by_member_id[each] for each in sorted(by_member_id))
 
 
 async def follow_migrations(client: Client, allocation_id: int) -> types_pb2.Allocation:

@@ -18,7 +18,7 @@ from raftalloc.api.v1 import allocator_pb2, reservations_pb2, types_pb2
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, ever_queued_part, live_members, withdraw
-from raftalloc.client.handles.replacements import release_with_replacements
+from raftalloc.client.handles.replacements import release_with_replacements, with_replacements
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.retry import long_poll_backoff
 from raftalloc.errors import (
@@ -172,8 +172,15 @@ class Rollbacks:
             if was_pending and request.count <= 1 and not request.terms.roles:
                 return
             allocations = await live_members(self._client, queued.request_id, request.agent_id)
-        live = [each for each in allocations if each.state != each.STATE_ENDED]
-        await call_each(live, self._release)
+            allocations = await with_replacements(
+                self._client, allocations, queued.request_id, request.count
+            )
+        remaining = [
+            each
+            for each in allocations
+            if each.end_reason == "MIGRATED" or each.state != each.STATE_ENDED
+        ]
+        await call_each(remaining, self._release)
 
     async def _undo_reservation(self, receipt: Receipt) -> None:
         await self._learn_outcome(receipt, _RESERVE, reservations_pb2.ReserveResponse)

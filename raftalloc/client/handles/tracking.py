@@ -324,7 +324,8 @@ class AllocationTracker:
             try:
                 await self.refresh(error)
             except (Unavailable, OutcomeUnknown):
-                self._set_unconfirmed(error)
+                if self.message.id == allocation_id:  # A notice may have brought the replacement.
+                    self._set_unconfirmed(error)
                 await long_poll_backoff(failures)
                 failures += 1
             except RaftallocError as refresh_error:
@@ -341,6 +342,8 @@ class AllocationTracker:
         gone = self.message
         self.message = self.previous
         self.previous = None
+        if getattr(self.unconfirmed, "code", "") in ENDED_CODES:
+            self.unconfirmed = None
         self._keep_alive.stop(gone.id)
         self._on_move(_build_move(gone, self.message))
 

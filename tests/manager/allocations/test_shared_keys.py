@@ -329,14 +329,15 @@ def test_resumed_array_gets_the_members_that_started_after_its_reply_was_lost(on
     on_site(scenario)
 
 
+@pytest.mark.parametrize("form", ["one", "gang", "array"])
 @pytest.mark.parametrize("queues", [False, True])
 def test_caller_gets_the_replacement_of_a_grant_that_migrated_before_its_reply(
-    on_site, monkeypatch, queues
+    on_site, monkeypatch, queues, form
 ):
     async def scenario(site):
         async def migrate():
             await free()
-            (original,) = await site.members()
+            *_, original = await site.members()
             await site.harness.admin.allocator.migrate(
                 allocator_pb2.MigrateRequest(allocation_id=original.id)
             )
@@ -346,8 +347,8 @@ def test_caller_gets_the_replacement_of_a_grant_that_migrated_before_its_reply(
         free = await site.block(POD if queues else "other")
         process = await site.start_process()
         lose_first_reply(process, monkeypatch, meanwhile=migrate)
-        handle = await site.acquire(process, lease_ttl="1h")
-        assert [each.id for each in await site.members()] == [handle.id]
+        handle = await site.acquire(process, lease_ttl="1h", **FORMS[form])
+        assert [each.id for each in await site.members()] == [each.id for each in handle.members]
 
     on_site(scenario)
 
