@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ def shell_lines(markdown):
     The output of a command in a `console` block is appended to the file `shown`.
     """
     for language, block in re.findall(r"```(sh|python|console)\n(.*?)```", markdown, re.DOTALL):
+        if "import openai" in block and not find_spec("openai"):
+            continue  # The environment of `check-install` has no SDK.
         if language == "python":
             yield f"printf %s {shlex.quote(block)} >example.py"
             yield "python example.py"
