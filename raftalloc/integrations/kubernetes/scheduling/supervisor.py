@@ -163,6 +163,9 @@ class Supervisor:
         self, pod: Pod, deletion: Deletion, allocation: Allocation
     ) -> float | None:
         if pod.is_abandoned(unix_time()):
+            self._view.pods.refresh([pod.key])
+            if pod.claims and self.claim_growth.is_behind:
+                return CATCH_UP_SECONDS  # Another pod must take over a shared claim first.
             await self._stop_charging(pod, allocation)
             return None
         delays: list[float | None] = [max(deletion.charged_until - unix_time(), CATCH_UP_SECONDS)]
@@ -180,7 +183,6 @@ class Supervisor:
         is_shrunk = allocation.resources.get(POD_SLOTS) == smallest[POD_SLOTS]
         if has_providers and (is_shrunk or self._view.pins_pods):
             return
-        self._view.pods.refresh([pod.key])  # Another pod may take over a shared claim.
         await self._update_node(pod.node)
         # A draw from a reservation and a migrating allocation cannot shrink.
         if has_providers and not (allocation.reservation_id or allocation.replacement_id):
