@@ -7,6 +7,9 @@ each must be granted the GPUs, or it could start beyond its quota.
 from __future__ import annotations
 
 import asyncio
+import math
+from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.integrations.kubernetes.apiserver.api import Resource
@@ -15,7 +18,7 @@ from raftalloc.integrations.kubernetes.caches.devices import RESOURCE_API, Devic
 from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, UNCERTAIN, UNCHARGED, Charge
 from raftalloc.integrations.kubernetes.model.claims import project_claim, project_claim_template
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
-from raftalloc.integrations.kubernetes.model.pods import with_charge
+from raftalloc.integrations.kubernetes.model.pods import parse_time, with_charge
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, unix_time
 from raftalloc.telemetry.logs import get_logger
@@ -37,24 +40,28 @@ class _User(NamedTuple):
     """A pod that names a claim. The least is the payer.
 
     Evicting the payer frees nothing while another user stays, so it is the hardest one to evict.
+    Among equals, it is the last to end, since the end of a duration frees the quota before any takeover.
     """
 
     is_waiting: bool
-    is_unbound: bool
     is_abandoned: bool
+    is_unbound: bool
     is_managed: bool
     negated_rank: int
+    negated_end: float
     created: str
     key: str
 
 
 def _to_user(pod: Pod) -> _User:
+    end = parse_time(pod.created) + pod.duration_ms / 1000 if pod.duration_ms else math.inf
     return _User(
         is_waiting=not (pod.node or pod.allocation_id),
-        is_unbound=not pod.node,
         is_abandoned=pod.is_abandoned(unix_time()),
+        is_unbound=not pod.node,
         is_managed=pod.is_managed,
         negated_rank=-pod.rank,
+        negated_end=-end,
         created=pod.created,
         key=pod.key,
     )
@@ -175,14 +182,17 @@ class Claims:
         claim = created or self._templates.items.get(reference.template)
         if claim is None or (claim.is_deleting and pod.gated):
             return Charge(problem=_describe_missing(reference))
-        charge = self.devices.measure(claim, pod.claim_selector)
+        charge = self.devices.measure(claim, pod.claim_nodes)
         if not (created or isinstance(pod, ExpectedPod)):
             return charge + Charge(awaits_claim=True)
         if charge.problem or not charge.resources:
             return charge
         payer = self._payers.get(reference.claim)
         other_payer = payer if payer and payer.key != pod.key else None
-        if other_payer and not other_payer.is_waiting:
+        if other_payer and other_payer.is_abandoned and not pod.node:
+            # That pod still takes the GPUs from their node, but no quota is charged for them.
+            charge = replace(charge, requests=Counter())
+        elif other_payer and not other_payer.is_waiting:
             return Charge(is_uncertain=True, relies_on_payer=True)
         if reference.claim in paid:
             return UNCERTAIN

@@ -16,6 +16,7 @@ from raftalloc.integrations.kubernetes.model.devices import (
     project_class,
     project_slice,
 )
+from raftalloc.integrations.kubernetes.model.node_filter import tolerates
 from raftalloc.integrations.kubernetes.model.nodes import with_cards
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Api
     from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId, DeviceRequest
     from raftalloc.integrations.kubernetes.model.devices import DeviceClass, ResourceSlice
-    from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector
+    from raftalloc.integrations.kubernetes.model.node_filter import NodeFilter
     from raftalloc.integrations.kubernetes.model.nodes import Node
 
 RESOURCE_API: Final = "apis/resource.k8s.io/v1"
@@ -43,7 +44,7 @@ class Devices:
         self._by_node: dict[str, dict[str, ResourceSlice]] = {}
         self._irregular: Counter[str] = Counter()
         """The number of irregular slices, by driver."""
-        self._sizes: dict[tuple[DeviceClass, NodeSelector], set[int]] = {}
+        self._sizes: dict[tuple[DeviceClass, NodeFilter], set[int]] = {}
         """The results of `_node_sizes` since the last change to a node."""
         nodes.amend = self._amend_node
         nodes.subscribe(lambda *_: self._sizes.clear())
@@ -91,10 +92,10 @@ class Devices:
         served = {each.extended_resource for each in self.classes.items.values()}
         return with_cards(node, cards, served)
 
-    def measure(self, claim: Claim, selector: NodeSelector) -> charges.Charge:
-        """Return a claim's charge for a pod that may use the nodes of `selector`."""
+    def measure(self, claim: Claim, usable: NodeFilter) -> charges.Charge:
+        """Return a claim's charge for a pod that may use the `usable` nodes."""
         if claim.devices is None:
-            estimates = (self._estimate(options, selector) for options in claim.requests)
+            estimates = (self._estimate(options, usable) for options in claim.requests)
             return sum(estimates, charges.NO_CHARGE)
         cards = [self._find_card(each) for each in claim.devices if each.driver in GPU_DRIVERS]
         return charges.charge_cards(cards) if cards else charges.UNCHARGED
@@ -105,7 +106,7 @@ class Devices:
                 return part.cards[device.name]
         return Card(device.driver, GPU_DRIVERS[device.driver], model="")
 
-    def _estimate(self, options: Sequence[DeviceRequest], selector: NodeSelector) -> charges.Charge:
+    def _estimate(self, options: Sequence[DeviceRequest], usable: NodeFilter) -> charges.Charge:
         possible: list[charges.Charge] = []
         too_large: list[charges.Charge] = []
         for option in options:
@@ -117,7 +118,7 @@ class Devices:
                 possible.append(charges.UNCHARGED)
                 continue
             is_open_ended = len(options) > 1 or option.number is None
-            sizes = self._node_sizes(device_class, selector) if is_open_ended else set()
+            sizes = self._node_sizes(device_class, usable) if is_open_ended else set()
             is_irregular = self._irregular[device_class.driver] > 0
             charge = charges.estimate_request(
                 option, device_class, sizes, is_irregular=is_irregular
@@ -126,13 +127,19 @@ class Devices:
             (possible if fits else too_large).append(charge)
         return charges.merge_alternatives(possible or too_large)
 
-    def _node_sizes(self, device_class: DeviceClass, selector: NodeSelector) -> set[int]:
+    def _node_sizes(self, device_class: DeviceClass, usable: NodeFilter) -> set[int]:
         """Return the numbers of GPUs that a class may find on the matching nodes."""
-        key = device_class, selector
+        key = device_class, usable
         if key not in self._sizes:
             if len(self._sizes) >= _SIZES_MAX:
                 self._sizes.clear()
-            nodes = (node for node in self._nodes.items.values() if selector.matches(node.labels))
+            nodes = (
+                node
+                for node in self._nodes.items.values()
+                # A cordoned node counts, because it may return before the pod is bound.
+                if usable.selector.matches(node.labels)
+                and tolerates(usable.tolerations, node.taints)
+            )
             self._sizes[key] = {_count_selected(node, device_class) for node in nodes} - {0}
         return self._sizes[key]
 

@@ -251,7 +251,7 @@ class Jobs:
                 priority=sample.priority,
                 has_chart_class=sample.has_chart_class,
                 claims=sample.claims,
-                claim_selector=sample.claim_selector,
+                claim_nodes=sample.claim_nodes,
             )
         return self._claims.charge(pod)
 

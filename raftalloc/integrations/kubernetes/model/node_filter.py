@@ -159,6 +159,18 @@ class Toleration(NamedTuple):
         )
 
 
+class NodeFilter(NamedTuple):
+    """The nodes that a pod selects and tolerates."""
+
+    selector: NodeSelector
+    tolerations: tuple[Toleration, ...]
+
+
+def tolerates(tolerations: Collection[Toleration], taints: Iterable[Taint]) -> bool:
+    hard = (taint for taint in taints if taint.effect != SOFT_EFFECT)
+    return all(any(toleration.covers(taint) for toleration in tolerations) for taint in hard)
+
+
 def parse_tolerations(tolerations: Iterable[Object]) -> tuple[Toleration, ...]:
     return tuple(
         Toleration(

@@ -23,6 +23,7 @@ from raftalloc.integrations.kubernetes.model.node_filter import (
     SOFT_EFFECT,
     TAINTS_MAX,
     Taint,
+    tolerates,
 )
 from raftalloc.integrations.kubernetes.model.quantities import (
     GPU_RESOURCES,
@@ -93,13 +94,10 @@ class Node:
 
     def accepts(self, pod: Gated) -> bool:
         """Return whether kube-scheduler's node, affinity and taint filters would pass."""
-        hard = [taint for taint in self.taints + self.cordon_taints if taint.effect != SOFT_EFFECT]
         return (
             self.serves(pod.gpu_resource)
             and pod.selector.matches(self.labels)
-            and all(
-                any(toleration.covers(taint) for toleration in pod.tolerations) for taint in hard
-            )
+            and tolerates(pod.tolerations, self.taints + self.cordon_taints)
         )
 
 

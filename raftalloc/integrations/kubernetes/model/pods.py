@@ -28,6 +28,7 @@ from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, Charge
 from raftalloc.integrations.kubernetes.model.claims import ClaimReference, project_references
 from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
 from raftalloc.integrations.kubernetes.model.node_filter import (
+    NodeFilter,
     NodeSelector,
     parse_selector,
     parse_tolerations,
@@ -69,7 +70,7 @@ _OTHER_ANNOTATIONS: Final = (
 )
 """The pod annotations in raftalloc's domain that do not request a resource."""
 _WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
-_ANY_NODE: Final = NodeSelector()
+_ANY_NODE: Final = NodeFilter(NodeSelector(), ())
 _CLOCK_SKEW_SECONDS: Final = 5
 _IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 
@@ -157,7 +158,7 @@ class Pod:
         has_been_ready: Whether it is a group member that is ready, or was before.
         lacks_image: Whether it is a group member whose node has failed to get one of its images.
         claims: Its resource claims.
-        claim_selector: The nodes on which those may be allocated.
+        claim_nodes: The nodes on which those may be allocated.
         charge: Their part of `resources` and `requests`, which `caches.claims` adds.
     """
 
@@ -194,7 +195,7 @@ class Pod:
     has_been_ready: bool
     lacks_image: bool
     claims: tuple[ClaimReference, ...]
-    claim_selector: NodeSelector
+    claim_nodes: NodeFilter
     charge: Charge
 
     @property
@@ -343,7 +344,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         has_been_ready=bool(group and node) and _has_been_ready(uid, status, known),
         lacks_image=bool(group) and _lacks_image(status),
         claims=claims,
-        claim_selector=_project_selector(spec) if claims else _ANY_NODE,
+        claim_nodes=_project_filter(spec) if claims else _ANY_NODE,
         charge=NO_CHARGE,
     )
 
@@ -470,6 +471,10 @@ def _required_terms(spec: Object) -> list[Object]:
 
 def _project_selector(spec: Object) -> NodeSelector:
     return parse_selector(spec.get("nodeSelector", {}), _required_terms(spec))
+
+
+def _project_filter(spec: Object) -> NodeFilter:
+    return NodeFilter(_project_selector(spec), parse_tolerations(spec.get("tolerations", ())))
 
 
 def _project_gated(
