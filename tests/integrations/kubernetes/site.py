@@ -28,10 +28,14 @@ def admin_environment(system):
     }
 
 
-def cli(system, line):
+def invoke(system, line):
     environment = admin_environment(system)
     with ThreadPoolExecutor(1) as thread:  # The command runs an event loop of its own.
-        result = thread.submit(CliRunner().invoke, app, shlex.split(line), env=environment).result()
+        return thread.submit(CliRunner().invoke, app, shlex.split(line), env=environment).result()
+
+
+def cli(system, line):
+    result = invoke(system, line)
     assert result.exit_code == 0, result.output
 
 

@@ -1,5 +1,11 @@
 """GPUs from resource claims, which the real kube-scheduler allocates."""
 
+import csv
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
@@ -13,6 +19,7 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.manifests import MOUNT, ZONE, volume
+from tests.integrations.kubernetes.site import WAITING, admin_environment, invoke
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.devices import NVIDIA, gpu, request
 from tools.support.kubernetes.plane import container, eventually
@@ -279,3 +286,88 @@ def test_old_role_counts_no_claim_and_the_new_one_charges_running_pods(site, gpu
         restart_with(role["rules"])
     gpus.await_charge(2)
     assert not terminating(site)
+
+
+def share_at_the_limit(site, gpus, *names):
+    """Start pods on one claim that fills the quota, and queue the pod `other` behind them."""
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    shared = gpus.add_claim("shared", request())
+    for name in names:
+        start(site, name, **shared)
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    return shared
+
+
+@pytest.mark.heavy
+def test_payer_that_ends_during_a_restart_frees_no_quota(site, gpus):
+    share_at_the_limit(site, gpus, "a", "b")
+    site.system.kill_controller()
+    site.remove("a")
+    site.system.start()
+    eventually(lambda: "a" not in dict(site.states()) and gpus.charged())
+    assert not site.logged("Granted")["other"]
+
+
+def test_payer_that_is_stuck_terminating_frees_no_quota(site, gpus):
+    share_at_the_limit(site, gpus, "a", "b")
+    site.plane.delete(f"{site.path}/pods/a", gracePeriodSeconds=1)
+    site.await_event("a", "Abandoned")
+    assert not site.logged("Granted")["other"]
+
+
+@pytest.mark.heavy
+def test_pod_needs_quota_for_the_claim_of_one_that_is_stuck_terminating(site, gpus):
+    shared = share_at_the_limit(site, gpus, "a")
+    site.plane.delete(f"{site.path}/pods/a", gracePeriodSeconds=1)
+    site.await_node("other")
+    site.add_pod("b", **shared)
+    eventually(lambda: site.events("b", "Queued") or not site.is_gated("b"))
+    assert site.is_gated("b")
+    site.remove("other")
+    site.await_node("b")
+
+
+def test_preemption_for_quota_waits_for_every_pod_of_a_shared_claim(site, gpus):
+    share_at_the_limit(site, gpus, "a", "b")
+    site.add_pod("urgent", **ONE, **URGENT)
+    eventually(lambda: site.remove(*terminating(site)) or "urgent" in site.placed())
+    assert site.placed().keys() == {"urgent"}
+
+
+def test_open_ended_claim_needs_no_quota_for_a_node_that_it_does_not_tolerate(site, gpus):
+    gpus.add_node("A100", "A100", taints=[{"key": "reserved", "effect": "NoSchedule"}])
+    gpus.add_node("T4")
+    gpus.limit(1)
+    site.add_pod("all", **gpus.add_template("all", devices.ALL))
+    site.await_node("all")
+
+
+def test_claimed_gpu_is_in_the_fair_share_the_explanation_and_the_bill(site, gpus, tmp_path):
+    share_at_the_limit(site, gpus, "a")
+    query = GetQuotaUsageRequest(agent_type=site.namespace)
+    quota = site.system.run(site.system.client.quotas.get_quota_usage(query)).quota
+    assert quota.share_millionths == 500_000
+    (waiting,) = (each for each in site.allocations() if each.state == WAITING)
+    assert "1 of 1 GPU in use" in invoke(site.system, f"explain {waiting.id}").stdout
+    rates = tmp_path / "rates.toml"
+    rates.write_text('rates = {gpu = 0, "gpu:a100" = 3600}')
+    program = Path(sys.executable).with_name("raftalloc")
+    command = [program, "usage", "report", "--csv", "--rates", rates]
+    environment = os.environ | admin_environment(site.system)
+    report = subprocess.check_output(command, env=environment, text=True)
+    rows = (row for row in csv.DictReader(report.splitlines()) if row["group"] == site.namespace)
+    assert sum(float(row["cost"] or 0) for row in rows) > 0, report
+
+
+@pytest.mark.heavy
+def test_end_of_one_duration_frees_no_quota_of_a_shared_claim(site, gpus):
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", annotations={"duration": "10s"}, **shared)
+    start(site, "b", **shared)
+    site.add_pod("other", **ONE)
+    site.await_event("a", "Evicted")
+    assert not site.logged("Granted")["other"]
