@@ -223,7 +223,8 @@ class Router:
     def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
-        self._reopened_at.pop(address, None)
+        if self._reopened_at.pop(address, None) is not None:
+            self.stay(0)  # The next replica may as well be the leader.
         avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
         self._avoid_until[address] = self._now() + avoid_s
         if self.leader == address:
