@@ -80,6 +80,12 @@ def test_work_that_ends_before_the_start_uses_the_kept_cards():
     assert plan_whole_node().submit(short_job).status == GRANTED
 
 
+def test_without_backfill_no_work_uses_the_kept_cards():
+    harness = plan_whole_node(SetQueue(backfill=NO_BACKFILL))
+    short_job = allocate("bolt", priority=LOW, gpu=UNIT, duration_ms=MINUTE)
+    assert harness.submit(short_job).status == REJECTED
+
+
 def test_plan_gives_up_its_cards_if_the_quota_will_not_be_free_after_all():
     harness = Harness(gpu_node("big"), quota("acme", gpu=4 * UNIT))
     harness.submit(allocate("acme", gpu=UNIT, duration_ms=HOUR))
