@@ -55,9 +55,9 @@ def test_wait_for_a_stopped_cluster_names_the_remedy_and_keeps_no_channel(run, c
     opened = []
     open_channel = SecureChannels._open
 
-    def record(channels):
+    def record(channels, *overrides):
         opened.append(channels)
-        return open_channel(channels)
+        return open_channel(channels, *overrides)
 
     monkeypatch.setattr(SecureChannels, "_open", record)
 
