@@ -109,7 +109,8 @@ def test_history_of_all_agents_states_its_period_and_gaps(fake_cluster, raftallo
     assert "Complete from 1970-01-01 00:00:05.000Z" in result.stdout
     assert raftalloc("events", "history", "--csv").stdout.splitlines()[1] == (
         "7,'=cmd,,,,cpu=2,0,1970-01-01T00:00:01.000Z,,,3,,"
-        "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z,false,false,,,,,false,"
+        "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z,false,false,,,,,false,,"
+        "1970-01-01T00:00:01.000Z,"
     )
 
 
