@@ -111,12 +111,12 @@ class TestReplay:
         assert manager.allocations_of("a") == []
 
     @pytest.mark.slow
-    def test_live_allocation_gets_a_fresh_lease(self, manager):
+    def test_abandoned_allocation_expires_before_its_retry_is_granted(self, manager):
         options = {"agent_id": "a", "idempotency_key": "task-1", "lease_ttl": 3}
         (first,) = submit(manager, **options).granted.allocations
         again = manager.acquire(cpu=4, **options)
-        assert again.id == first.id
-        assert again.expires_at.timestamp() * 1000 > first.expires_ms + 1
+        assert again.fencing_token > first.fencing_token
+        assert round(again.expires_at.timestamp() * 1000) >= first.expires_ms + first.lease_ttl_ms
 
 
 class TestWaiting:

@@ -63,7 +63,7 @@ class EarlierRequest:
         self._has_logged = False
 
     async def wait_for_expiry(self) -> None:
-        """Return once every member has ended, and one of them because its lease expired.
+        """Return once every member has ended, the first of them because its lease expired.
 
         Raises:
             Rejected: The request is being renewed, cannot expire in time, or has ended in another way.
@@ -74,7 +74,9 @@ class EarlierRequest:
             if self._has_queued:  # A replay does not show what became of a queued request.
                 raise
             ended = await self._wait_for_members(ReplayObserver(self._client, self._request))
-        if not any(member.end_reason == LEASE_EXPIRED for member in ended):
+        # The first end decides: a caller that loses one member releases the others.
+        ended.sort(key=lambda member: (member.ended_ms, member.end_reason != LEASE_EXPIRED))
+        if not ended or ended[0].end_reason != LEASE_EXPIRED:
             raise outcome_stands(self._describe_end(ended))
 
     async def _wait_for_members(self, observer: Observer) -> list[types_pb2.Allocation]:
