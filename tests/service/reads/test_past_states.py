@@ -218,7 +218,7 @@ def test_time_before_the_base_state_is_compacted(run: Run):
         with pytest.raises(Compacted) as raised:
             await past.query(LogPosition(time_ms=1_008_999), "digest")
         assert raised.value.lowest_index == 10
-        assert "kept only from 1970-01-01T00:16:" in str(raised.value)
+        assert raised.value.kept_from_ms == 1_010_000
         await past.close()
         await replica.close()
 
