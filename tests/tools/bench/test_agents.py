@@ -117,6 +117,7 @@ def test_busy_agents_make_the_calls_of_a_manager_that_waits_and_holds(run, tmp_p
     monkeypatch.setattr(busy, "LEASE_SECONDS", lease_s)
     monkeypatch.setattr(busy, "START", busy.Start())
     monkeypatch.setattr("raftalloc.client.handles.long_waits.REPORT_DELAY_S", 0)
+    monkeypatch.setattr(busy.wait_log, "REPORT_DELAY_S", 0)
     ours = record(monkeypatch, busy.Agent, "_call")
     real = record(monkeypatch, GrpcTransport, "unary")
 
@@ -149,5 +150,5 @@ def test_busy_agents_make_the_calls_of_a_manager_that_waits_and_holds(run, tmp_p
                 assert set(ours) == set(real)
 
     run(scenario())
-    for rpc in ("Allocate", "WaitForGrant", "RenewWait", "Renew", "Release"):
+    for rpc in ("Allocate", "WaitForGrant", "GetQueue", "RenewWait", "Renew", "Release"):
         assert ours[rpc][0].keys() == real[rpc][0].keys(), rpc

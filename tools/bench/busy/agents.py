@@ -26,12 +26,14 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import Message
 
-from raftalloc.api.v1 import allocator_pb2, notices_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, notices_pb2, queue_pb2, types_pb2
 from raftalloc.client.client import ATTEMPT_TIMEOUT_S
+from raftalloc.client.handles import long_waits
 from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.client.handles.keepalive import renewal_interval
 from raftalloc.client.handles.monitor import FOLLOW_AFTER_S
 from raftalloc.client.handles.waiting.polls import LONG_POLL_MS
+from raftalloc.client.rpc import wait_log
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, SecureChannels
 from raftalloc.client.rpc.multiplex import CallStream
 from raftalloc.client.rpc.retry import OVERLOAD_BACKOFF_S_MAX
@@ -81,6 +83,7 @@ class Agent:
         self._follow: asyncio.Task[Any] | None = None
         self._follow_id = 0
         self._due = 0.0
+        self._report_limit = wait_log.ReportLimit()
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def work(self, tally: Tally) -> None:
@@ -211,6 +214,7 @@ class Agent:
             poll.session = self._session
         renewal = allocator_pb2.RenewWaitRequest(request_id=request_id, agent_id=agent_id)
         renewals = self._spawn(self._renew("RenewWait", renewal))
+        report = self._spawn(self._read_shortages(response.queued))
         granted = await self._call(
             "Notices/WaitForGrant",
             poll,
@@ -218,10 +222,21 @@ class Agent:
             seconds=_LONG_POLL_SECONDS,
         )
         renewals.cancel()
+        report.cancel()
         if not granted.allocations:
             return None, False
         tally.queued_grants += 1
         return granted.allocations[0], bool(granted.follow_id)
+
+    async def _read_shortages(self, queued: allocator_pb2.Queued) -> None:
+        """Make the call with which the client explains a long wait."""
+        if not queued.why.holders.kind or queued.position > long_waits.SHORTAGE_POSITION_MAX:
+            return
+        await asyncio.sleep(wait_log.REPORT_DELAY_S)
+        if self._report_limit.admit(may_hang=False):
+            question = queue_pb2.GetQueueRequest(with_shortages=True)
+            with suppress(grpc.aio.AioRpcError):
+                await self._call("Queue/GetQueue", question, queue_pb2.GetQueueResponse)
 
     async def _renew(self, method: str, request: Message) -> None:
         with suppress(grpc.aio.AioRpcError):  # The agent's next call shows any loss.
