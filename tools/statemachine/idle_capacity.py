@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftalloc.core.model.commands import NO_BACKFILL
 from raftalloc.core.model.events import Event, Queued
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import allocations_released_by
@@ -34,9 +35,11 @@ def check_idle_capacity(state: State, applied: Sequence[Event]) -> None:
 
 def _follows_known_end(state: State, plan: PlannedStart) -> bool:
     """Return whether a certain start comes after an end that may free its quota."""
-    if plan.kind.expires or not state.rules.certain_starts_keep_capacity:
+    # Without backfill, the plan of a certain start is a hold too.
+    is_hoped_for = plan.kind.expires and state.queue.settings.backfill != NO_BACKFILL
+    if is_hoped_for or not state.rules.certain_starts_keep_capacity:
         return False
-    return _has_end_by(state, plan.event.start_ms)
+    return _has_end_by(state, plan.last_start_ms)
 
 
 def _has_end_by(state: State, at_ms: int) -> bool:
