@@ -29,6 +29,12 @@ _PAGE_ROWS: Final = 1_000
 _SPOOL_MEMORY_BYTES: Final = 4 << 20
 
 
+def _explicit_limit(context: typer.Context, value: int) -> int | None:
+    """Return None unless `--limit` was given, so that a CSV export is complete."""
+    source = context.get_parameter_source("limit")
+    return None if source is None or source.name == "DEFAULT" else value
+
+
 @report_command
 def history(
     connection: Connection,
@@ -48,9 +54,10 @@ def history(
         int | None,
         typer.Option(
             min=0,
-            help=f"Maximum number of allocations; 0 for all. Default: {ROWS_DEFAULT}, or all with --csv.",
+            callback=_explicit_limit,
+            help="Maximum number of allocations; 0 for all. --csv lists all unless you pass this.",
         ),
-    ] = None,
+    ] = ROWS_DEFAULT,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
 ) -> None:
     """List the allocations that were live at any time in a period, newest first.
