@@ -12,6 +12,7 @@ from raftalloc.client.client import Client
 from raftalloc.config import Config
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.rules import RULES_10
 from raftalloc.server.convert import access as convert
 from raftalloc.server.setup.handler import (
     Context,
@@ -26,7 +27,12 @@ from raftalloc.server.setup.handler import (
 _EMPTY_SCOPE: Final = "(former principal)"
 
 
-class _DenialHandler(Handler[Request]):
+async def can_export(client: Client) -> bool:
+    """Return False while the cluster may still run a release that rejects a file with these sections."""
+    return (await client.admin.status()).rules_version >= RULES_10
+
+
+class DenialHandler(Handler[Request]):
     """A section whose objects are only ever added."""
 
     permission = access.MANAGE_ACCESS
@@ -45,7 +51,7 @@ class _DenialHandler(Handler[Request]):
             yield Step([name], partial(self.write, entry.request))
 
 
-class RevocationHandler(_DenialHandler[pb.RevokeCertificateRequest]):
+class RevocationHandler(DenialHandler[pb.RevokeCertificateRequest]):
     """`revoked_certificates`."""
 
     section = "revoked_certificates"
@@ -76,7 +82,7 @@ class RevocationHandler(_DenialHandler[pb.RevokeCertificateRequest]):
         return canonical, Entry(without_empty(serial=canonical, reason=reason), request)
 
 
-class FormerPrincipalHandler(_DenialHandler[str]):
+class FormerPrincipalHandler(DenialHandler[str]):
     """`former_principals`, which do not get the default role.
 
     A principal becomes one by losing its last binding, so it is given one with an empty scope to lose.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -23,6 +23,15 @@ from raftalloc.server.setup import (
     reservations,
 )
 from raftalloc.server.setup.handler import Handler
+
+_ACCESS_HANDLERS: Final = (
+    access.RoleHandler,
+    access.BindingHandler,
+    denials.DenialHandler,
+    access.DefaultRoleHandler,
+    access.PrincipalLimitHandler,
+)
+"""An export lists these sections last, whatever the order in which they are applied."""
 
 
 def create_handlers() -> list[Handler[Any]]:
@@ -54,11 +63,18 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
     """Return the set-up as the values of a file. Anything that is left out is named to `warn`."""
     document: dict[str, Any] = {}
     failures: dict[str, RaftallocError] = {}
-    for handler in create_handlers():
+    for handler in sorted(create_handlers(), key=lambda each: isinstance(each, _ACCESS_HANDLERS)):
         try:
             entries = await handler.read(client)
         except (Forbidden, UnknownMethod) as error:
             failures[handler.section] = error
+            continue
+        has_denials = entries and isinstance(handler, denials.DenialHandler)
+        if has_denials and not await denials.can_export(client):
+            warn(
+                f"left out {handler.section}, which releases before 0.10.0 cannot load; "
+                "run `raftalloc admin raise-rules 10` and export again"
+            )
             continue
         if isinstance(handler, rate_limits.RateLimitHandler) and await rate_limits.hides_nested(
             entries, client

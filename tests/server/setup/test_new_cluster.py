@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftalloc import Forbidden
-from raftalloc.api.v1 import admin_pb2, quotas_pb2, reservations_pb2
+from raftalloc.api.v1 import access_pb2, admin_pb2, quotas_pb2, reservations_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.config import load_config
@@ -94,3 +94,16 @@ def test_export_warns_of_a_server_that_does_not_list_nested_limits():
 
     auth.run(scenario)
     assert "are nested" in warnings[0]
+
+
+def test_export_under_older_rules_has_no_section_that_older_releases_reject():
+    warnings = []
+
+    async def scenario(source):
+        client = source.admin
+        await client.access.revoke_certificate(access_pb2.RevokeCertificateRequest(serial="ab"))
+        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
+        assert "revoked_certificates" not in await export_setup(client, warnings.append)
+
+    auth.run(scenario)
+    assert "raise-rules 10" in warnings[0]
