@@ -51,7 +51,7 @@ FORMS = {
     "requires_joblib": [0, 1, 4, 9],
 }
 HEAVY_FORMS = {
-    "acquire_retry_after_death": True,
+    "acquire_retry_after_death": False,
     "requires_long_future": "in turn",
     "requires_future_without_wait": "Rejected",
     "requires_dask": [0, 1, 4, 9],
@@ -73,7 +73,10 @@ ALLOCATORS = {
 }
 
 _SHARED_KEYS = {"acquire_duplicate_key": (1, "two blocks ran on one grant")}
-DIFFERENCES = {"0.8.0": _SHARED_KEYS, "0.9.0": {}}
+_TAKEOVER = {
+    "acquire_retry_after_death": (True, "a retry shared the earlier caller's fencing token")
+}
+DIFFERENCES = {"0.8.0": _SHARED_KEYS | _TAKEOVER, "0.9.0": _TAKEOVER}
 """By release and program, the result in that release and its reason."""
 
 
