@@ -34,7 +34,7 @@ HISTORY_ROWS: Final = "rows"
 HISTORY_PERIODS: Final = "periods"
 """The periods that a change to a live allocation ended. Its last period is part of its row."""
 UNBILLED: Final = "unbilled"
-"""In the `DAY` tier, chunks whose keys give the times for which nobody is billed."""
+"""In the `DAY` tier, chunks whose keys give the periods that are excluded from billing."""
 HISTORY_OWNERS: Final = ("agent_id", "workflow_id")
 
 

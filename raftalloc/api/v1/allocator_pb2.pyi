@@ -2362,7 +2362,7 @@ class PastWait(_message.Message):
     outcome: _builtins.str
     """GRANTED, or the reason that the request left without running, such as DEADLINE or CANCELLED."""
     cause: _builtins.str
-    """What it first waited for, in words. Empty if the log does not record that."""
+    """A description of the initial cause of the wait. Empty if the log does not record it."""
     @_builtins.property
     def shortages(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shortage]:
         """The shortages and their holders when it was queued."""

@@ -33,7 +33,7 @@ RESTART_S_MIN: Final = 2.0
 """If a port reopens after a longer outage, every client is about to reconnect."""
 STAY_S_MIN: Final = 30.0
 STAY_S_MAX: Final = 90.0
-"""Those clients move to the leader at random times in this range."""
+"""After a restart, each client moves to the leader after a random delay in this range."""
 OTHER_CLUSTER_S: Final = 5.0
 """How long an address is believed to lead to another cluster."""
 ADDRESSES_MAX: Final = 32

@@ -1,7 +1,7 @@
 """Index the copies of a limit, so that neither reading nor changing the limit visits them all.
 
 A change of the limit starts a new generation. A copy stays in the generation in which it was last stored,
-and whoever reads it replays the later changes. That gives the same buckets as changing every copy at once, so
+and each read replays the later changes. That gives the same buckets as changing every copy at once, so
 the index affects no decision and is not in a snapshot.
 """
 
