@@ -292,20 +292,22 @@ def _build_router(
         router.transport(address)
         return await transports[address].check_health()
 
+    def is_connected(address: str) -> bool:
+        return transports[address].is_connected()
+
     if tls is not None and not tls.certificate:
         # Leader hints name the ports that need a certificate, so rely on forwarding instead.
         router = Router(
-            addresses, connect, loop_time, follows_hints=False, outages=Outages(members, loop_time)
+            addresses,
+            connect,
+            loop_time,
+            follows_hints=False,
+            is_connected=is_connected,
+            outages=Outages(members, loop_time),
         )
         return router, FirstContact(router, check_health, loop_time)
     probe = LivenessProbe(connect, loop_time, timeout)
-    router = Router(
-        addresses,
-        probe.connect,
-        loop_time,
-        is_connected=lambda each: transports[each].is_connected(),
-        members=members,
-    )
+    router = Router(addresses, probe.connect, loop_time, is_connected=is_connected, members=members)
     probe.attach(router)
     refresher = MemberRefresher(router, transports)
     return router, FirstContact(router, check_health, loop_time)

@@ -19,8 +19,6 @@ PAUSE_S_MAX: Final = 1.0
 PAUSE_FRACTION: Final = 0.1
 """The least time between dials, as a fraction of the outage so far."""
 DIAL_TIMEOUT_S: Final = 0.5
-SURGE_S: Final = 12.0
-"""How long a replica may be slow after its port has reopened, because all of its clients return at once."""
 
 
 class ClosedPort:

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -31,7 +32,6 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.rpc.channels import WrongName
-from raftalloc.client.rpc.closed_port import SURGE_S
 from raftalloc.client.rpc.idempotency import (
     KEY_EXPIRED,
     empty_idempotencies,
@@ -47,7 +47,6 @@ from raftalloc.client.rpc.receipts import Receipt, mark_unknown
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
 from raftalloc.client.rpc.status import (
     DELAY,
-    OPEN_TIMED_OUT,
     PING_AFTER,
     READ,
     RULES,
@@ -57,6 +56,7 @@ from raftalloc.client.rpc.status import (
     Reconnected,
     UnknownMethod,
 )
+from raftalloc.client.rpc.surge import HANDSHAKE_SHARE, WAIT_S_MIN
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -100,10 +100,6 @@ BACKGROUND_DOUBLINGS_MAX: Final = 3
 """A background call backs off to eight times its delay: about 8% of a lease at most."""
 LONG_POLL_BACKOFF_S: Final = 0.75
 LONG_POLL_BACKOFF_S_MAX: Final = 4.0
-SURGE_TIMEOUT_SHARE: Final = 0.55
-"""The part of its timeout for which a call keeps to a restarted replica that is silent. In case that replica
-hangs, this leaves the renewal of a default lease over four seconds for another."""
-SURGE_ATTEMPT_S_MIN: Final = 0.1
 CLOSE_TIMEOUT_S: Final = 1.0
 """The longest that closing its sessions can delay a client's exit."""
 _OPEN_SESSION: Final = "/raftalloc.api.v1.Allocator/OpenSession"
@@ -138,6 +134,11 @@ class _RetryState:
     last_error: RaftallocError | None = None
     outage_seen_at: float | None = None
     """When replicas began to report a long outage, with no sign of recovery since."""
+
+    @property
+    def handshake_by(self) -> float:
+        """The time at which the call leaves a restarted replica that has not completed a handshake."""
+        return self.deadline - (1 - HANDSHAKE_SHARE) * self.timeout
 
 
 class _Shed(Exception):
@@ -512,7 +513,7 @@ class Caller:
         return min(needed_s, self._attempt_timeout, timeout / 4)
 
     def record_failure(
-        self, address: str, error: RaftallocError, state: _RetryState | None = None
+        self, address: str, error: RaftallocError, handshake_by: float = math.inf
     ) -> None:
         """Count a failed attempt and update routing.
 
@@ -526,22 +527,10 @@ class Caller:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
-        elif self._surge_left_s(address, state) and _may_be_due_to_load(error):
+        elif (surge := self._router.surge_at(address)) and surge.explains(error, handshake_by):
             return
         elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
-
-    def _surge_left_s(self, address: str, state: _RetryState | None) -> float:
-        """Return how much longer a call waits for a restarted replica whose clients are reconnecting, or 0."""
-        reopened_at = self._router.reopened_at(address)
-        if reopened_at is None:
-            return 0
-        ends_at = reopened_at + SURGE_S
-        if state is not None:
-            share_ends_at = state.deadline - (1 - SURGE_TIMEOUT_SHARE) * state.timeout
-            ends_at = min(ends_at, share_ends_at)
-        left_s = ends_at - loop_time()
-        return left_s if left_s >= SURGE_ATTEMPT_S_MIN else 0
 
     async def _call_with_retries(
         self,
@@ -559,8 +548,8 @@ class Caller:
                 raise self._exhausted_error(state)
             address = state.address or (self._router.pick_any() if stale else self._router.pick())
             seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
-            if state.attempts and not state.is_long:
-                seconds = min(seconds, self._surge_left_s(address, state) or seconds)
+            if state.attempts and not state.is_long and (surge := self._router.surge_at(address)):
+                seconds = min(seconds, surge.silence_left_s(state.handshake_by) or seconds)
             options = ((DELAY, str(0 if state.attempts else state.delay)),) if state.delay else ()
             state.attempts += 1
             state.sent_at = loop_time()
@@ -607,11 +596,11 @@ class Caller:
         state.awaits_response = False
         state.last_error = error
         has_waited_in_surge = (
-            self._router.reopened_at(address) is not None
+            self._router.surge_at(address) is not None
             and isinstance(error, OutcomeUnknown)
-            and loop_time() - state.sent_at >= SURGE_ATTEMPT_S_MIN
+            and loop_time() - state.sent_at >= WAIT_S_MIN
         )
-        self.record_failure(address, error, state)
+        self.record_failure(address, error, state.handshake_by)
         state.hostname_mismatches = (
             state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
         )
@@ -715,12 +704,6 @@ def check_timeout(seconds: float) -> float:
             "timeout", f"{quote(seconds)} is not a positive number of seconds", "e.g. 10.0"
         )
     return float(seconds)
-
-
-def _may_be_due_to_load(error: RaftallocError) -> bool:
-    if isinstance(error, NoLeader):
-        return error.leaderless_for < OUTAGE_S_MIN
-    return isinstance(error, OutcomeUnknown) or OPEN_TIMED_OUT in str(error)
 
 
 def _confirm_outage(state: _RetryState, error: RaftallocError) -> bool:

@@ -12,13 +12,14 @@ The other members take over from an endpoint that has failed or left the cluster
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.rpc.closed_port import SURGE_S
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.members import Members, is_endpoint
 from raftalloc.client.rpc.outages import Outages
 from raftalloc.client.rpc.status import LEADER
+from raftalloc.client.rpc.surge import Surge
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ class Router:
         self._other_cluster_until: dict[str, float] = {}
         self._next = 0
         self._stays_until = float("-inf")
-        self._reopened_at: dict[str, float] = {}
+        self._surges: dict[str, Surge] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -171,7 +172,10 @@ class Router:
     def record_response(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
         """Mark the address healthy and apply the leader hint in the trailing metadata."""
         self._avoid_until.pop(address, None)
-        self._reopened_at.pop(address, None)
+        if surge := self._surges.get(address):
+            surge.has_response = True
+            if surge.is_over:
+                del self._surges[address]
         self.outages.record_response()
         leader = trailing.get(LEADER)
         may_follow = leader == address or self._now() >= self._stays_until
@@ -183,22 +187,19 @@ class Router:
         self._stays_until = self._now() + seconds
 
     def record_reopened_port(self, address: str) -> None:
-        """After an outage, keep to the first replica that accepts connections.
-
-        The others are just as busy, so a handshake with them would only add to the load.
-        """
-        is_in_surge = any(self._now() < at + SURGE_S for at in self._reopened_at.values())
+        """After an outage, keep to the first replica that accepts connections."""
+        is_in_surge = any(not surge.is_over for surge in self._surges.values())
         if is_in_surge or self.outages.duration_s < RESTART_S_MIN:
             return
-        self._reopened_at = {address: self._now()}
+        self._surges = {address: Surge(self._now, partial(self._is_connected, address))}
         self._avoid_until.pop(address, None)
         if address in self._endpoints:
             self._next = self._endpoints.index(address)
         self.stay(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
 
-    def reopened_at(self, address: str) -> float | None:
-        """Return when the client began to keep to a replica, unless that has answered or failed since."""
-        return self._reopened_at.get(address)
+    def surge_at(self, address: str) -> Surge | None:
+        """Return the surge at the replica that the client keeps to after a restart."""
+        return self._surges.get(address)
 
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed."""
@@ -223,7 +224,7 @@ class Router:
     def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
-        if self._reopened_at.pop(address, None) is not None:
+        if self._surges.pop(address, None):
             self.stay(0)  # The next replica may as well be the leader.
         avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
         self._avoid_until[address] = self._now() + avoid_s

@@ -8,6 +8,7 @@ exceptions.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from contextlib import nullcontext, suppress
 from enum import Enum, auto
@@ -18,7 +19,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
-from raftalloc.client.rpc.closed_port import SURGE_S, ClosedPort
+from raftalloc.client.rpc.closed_port import ClosedPort
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import HEALTH_CHECK, Redialer
 from raftalloc.client.rpc.status import (
@@ -32,6 +33,7 @@ from raftalloc.client.rpc.status import (
     is_handshake_timeout,
     parse_trailers,
 )
+from raftalloc.client.rpc.surge import SURGE_S
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
 from raftalloc.errors import OutcomeUnknown, Unauthenticated, Unavailable
 
@@ -58,14 +60,16 @@ _OPTIONS: Final = (
 
 
 def _drop_poller_race(record: logging.LogRecord) -> bool:
-    """Filter out two harmless errors that grpcio logs when several event loops use it.
+    """Filter out harmless errors that grpcio logs when several event loops or threads use it.
 
     Concurrent loops both wake for a completion, and the slower one finds the shared socket empty.
     With consecutive loops, the second can receive a late completion for the first, which is closed.
+    A thread that frees the last channel closes the socket, which a loop may be about to read.
     """
     error = record.exc_info[1] if record.exc_info else None
     is_late = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
-    is_harmless = is_late or isinstance(error, BlockingIOError)
+    is_shut_down = isinstance(error, OSError) and error.errno == errno.EBADF
+    is_harmless = is_late or is_shut_down or isinstance(error, BlockingIOError)
     return not (is_harmless and "PollerCompletionQueue" in str(record.msg))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from contextlib import closing
 
 import pytest
@@ -19,6 +20,8 @@ POLLER = (
     [
         (POLLER, BlockingIOError(), False),
         (POLLER, RuntimeError("Event loop is closed"), False),
+        (POLLER, OSError(errno.EBADF, "Bad file descriptor"), False),
+        (POLLER, OSError(errno.EMFILE, "Too many open files"), True),
         (POLLER, RuntimeError("another problem"), True),
         ("Exception in callback application()", RuntimeError("Event loop is closed"), True),
     ],

@@ -11,10 +11,10 @@ import pytest
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.api.v1.allocator_pb2 import RenewRequest, RenewResponse
 from raftalloc.client.rpc import transport
-from raftalloc.client.rpc.closed_port import SURGE_S
 from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import RESTART_S_MIN, STAY_S_MAX, Router
 from raftalloc.client.rpc.status import LEADER, OPEN_TIMED_OUT
+from raftalloc.client.rpc.surge import SURGE_S
 from raftalloc.errors import NoLeader, OutcomeUnknown, RaftallocError, Unavailable
 from tools.simulation.loop import new_loop
 
@@ -26,9 +26,11 @@ TIMED_OUT = OutcomeUnknown("Deadline Exceeded")
 class Restart:
     """A client whose replicas refuse connections until the second reopens its port, on a virtual clock."""
 
-    def __init__(self, error, *, outage_s=RESTART_S_MIN, slow_s=math.inf):
+    def __init__(self, error, *, outage_s=RESTART_S_MIN, slow_s=math.inf, shakes_hands=False):
         self.loop = new_loop()
-        self.router = Router(ENDPOINTS, self.connect, self.loop.time)
+        self.router = Router(
+            ENDPOINTS, self.connect, self.loop.time, is_connected=lambda _: shakes_hands
+        )
         self.caller = Caller(self.router, timeout=10, attempt_timeout=5)
         self.error = error
         self.opens_at = self.loop.time() + outage_s
@@ -62,6 +64,32 @@ def test_client_keeps_to_a_replica_that_is_only_slow(error):
     restart = Restart(error, slow_s=9)
     restart.renew()
     assert list(restart.handshakes) == [REOPENED]
+
+
+@pytest.mark.parametrize("outage_s", [11, 15])
+def test_client_keeps_to_a_connected_replica_after_a_long_outage(outage_s):
+    restart = Restart(TIMED_OUT, outage_s=outage_s, slow_s=9, shakes_hands=True)
+    restart.renew()
+    assert list(restart.handshakes) == [REOPENED]
+
+
+def test_client_leaves_a_connected_replica_that_stays_silent():
+    assert Restart(TIMED_OUT, shakes_hands=True).renew() < RESTART_S_MIN + SURGE_S + 1
+
+
+def test_election_during_the_surge_does_not_move_a_client_that_was_answered():
+    restart = Restart(NoLeader("electing"), slow_s=0)
+    restart.renew()
+    restart.slow_s = 3
+    restart.renew()
+    assert list(restart.handshakes) == [REOPENED]
+
+
+def test_client_leaves_after_one_timeout_once_the_replica_has_answered():
+    restart = Restart(TIMED_OUT, slow_s=0, shakes_hands=True)
+    restart.renew()
+    restart.slow_s = math.inf
+    assert restart.renew() < 6
 
 
 @pytest.mark.parametrize("error", [REFUSED, NoLeader("cut off", leaderless_for=60)])
