@@ -24,7 +24,9 @@ def test_every_source_package_has_main_tests():
 
 def collect(*arguments):
     """Return the output of a run that only collects, and imports no test files but the two."""
-    others = set(TESTS.rglob("test_*.py")) - {ROOT / LISTED, ROOT / UNLISTED}
+    kept = {ROOT / LISTED, ROOT / UNLISTED}
+    folders = {folder for path in kept for folder in path.parents if folder.is_relative_to(TESTS)}
+    others = {path for folder in folders for path in folder.iterdir()} - kept - folders
     command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", "-p", "no:cacheprovider"]
     command += [f"--ignore={path}" for path in others]
     return subprocess.check_output([*command, *arguments], cwd=ROOT, text=True)
