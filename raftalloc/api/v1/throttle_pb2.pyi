@@ -396,6 +396,7 @@ class RateLimitStatus(_message.Message):
     IN_FLIGHT_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
     STOPPED_COUNT_FIELD_NUMBER: _builtins.int
+    REJECTS_NEW_AGENTS_FIELD_NUMBER: _builtins.int
     waiters: _builtins.int
     """The number of holders that are waiting for tokens under this limit."""
     fallback_leases: _builtins.int
@@ -404,6 +405,8 @@ class RateLimitStatus(_message.Message):
     """The number of slots of `limit.concurrency` that are taken."""
     stopped_count: _builtins.int
     """The number of such stops."""
+    rejects_new_agents: _builtins.bool
+    """With `limit.each_agent`, whether an agent that has no buckets yet gets THROTTLE_FULL."""
     @_builtins.property
     def limit(self) -> Global___RateLimit:
         """The configuration, with defaults filled in."""
@@ -431,10 +434,11 @@ class RateLimitStatus(_message.Message):
         in_flight: _builtins.int = ...,
         stopped: _abc.Iterable[Global___CircuitStatus] | None = ...,
         stopped_count: _builtins.int = ...,
+        rejects_new_agents: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "provider", b"provider"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "fallback_leases", b"fallback_leases", "in_flight", b"in_flight", "limit", b"limit", "provider", b"provider", "stopped", b"stopped", "stopped_count", b"stopped_count", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "fallback_leases", b"fallback_leases", "in_flight", b"in_flight", "limit", b"limit", "provider", b"provider", "rejects_new_agents", b"rejects_new_agents", "stopped", b"stopped", "stopped_count", b"stopped_count", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

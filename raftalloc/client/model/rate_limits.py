@@ -129,6 +129,7 @@ class RateLimit:
         stopped_count: The number of such stops.
         each_agent: Whether every agent under `quota` has these rates for itself.
         nested: Whether such a limit applies beside that of a higher quota, instead of replacing it.
+        rejects_new_agents: Whether an agent that has no buckets under it yet gets THROTTLE_FULL.
     """
 
     name: str
@@ -151,6 +152,7 @@ class RateLimit:
     stopped_count: int = 0
     each_agent: bool = False
     nested: bool = False
+    rejects_new_agents: bool = False
 
     @classmethod
     def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
@@ -178,6 +180,7 @@ class RateLimit:
             stopped_count=message.stopped_count,
             each_agent=limit.each_agent,
             nested=limit.nested,
+            rejects_new_agents=message.rejects_new_agents,
         )
 
 

@@ -22,6 +22,7 @@ from raftalloc.core.model.throttling.throttle import (
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import HEALTHY, Health, Limit, Provider
 from raftalloc.core.throttle import health
+from raftalloc.core.throttle.agent_buckets import find_full_limits
 from raftalloc.core.throttle.billing import FundedCalls
 from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.callers import check_cost, find_route, provider_name
@@ -58,6 +59,7 @@ class LimitStatus:
     reserved: int
     waiters: int
     stopped: list[tuple[Circuit, Health]]
+    rejects_new_agents: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,10 @@ def limit_statuses(
             ):
                 stopped.setdefault(scope, []).append((circuit, found))
     read_limit = most_used if with_copies else current_limit
+    if scopes is None:
+        scopes = tuple(sorted(provider.configured))
+    each_agent_scopes = [each for each in scopes if each.startswith(throttle.EACH_AGENT_PREFIX)]
+    full_scopes = dict.fromkeys(find_full_limits(state, provider, each_agent_scopes))
 
     def status(scope: str) -> LimitStatus:
         configured = throttle.configured_scope(scope)
@@ -150,10 +156,9 @@ def limit_statuses(
             reserved_rate(state, name) if scope == throttle.PROVIDER_SCOPE else 0,
             waiters.get(scope, 0),
             stopped.get(configured, []),
+            scope in full_scopes,
         )
 
-    if scopes is None:
-        scopes = tuple(sorted(provider.configured))
     return [status(scope) for scope in scopes if provider.spec(scope).rates]
 
 

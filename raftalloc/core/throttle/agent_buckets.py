@@ -69,22 +69,31 @@ def check_room(state: State, provider: Provider, scopes: Sequence[str]) -> Rejec
     if len(provider.limits) < AGENT_BUCKETS_MAX:
         return None
     new = [scope for scope in scopes if is_caller_scope(scope) and scope not in provider.limits]
-    if state.rules.fair_bucket_table:
-        new = [scope for scope in new if not _has_room(provider, configured_scope(scope))]
-    if not new:
+    if not find_full_limits(state, provider, list(map(configured_scope, new))):
         return None
     numbers = (("limit", AGENT_BUCKETS_MAX),)
     return Rejection(rejections.THROTTLE_FULL, rejections.CALLER_AGENT, provider.name, numbers)
 
 
-def _has_room(provider: Provider, scope: str) -> bool:
-    """Return whether the table has room, or a limit has less than an equal share of it.
+def find_full_limits(state: State, provider: Provider, scopes: Sequence[str]) -> list[str]:
+    """Return those of the given limits for each agent that cannot add a copy.
 
-    Removing another limit's copy would add tokens, so a limit below its share exceeds the table's size instead.
+    Removing another limit's copy would add tokens, so a limit below an equal share exceeds the table's size instead.
     """
-    agents = {scope: 0} | count_agents(provider)
-    rows = {each: count + 1 for each, count in agents.items()}  # A limit has a row of its own.
-    return sum(rows.values()) < AGENT_BUCKETS_MAX or rows[scope] < AGENT_BUCKETS_MAX // len(rows)
+    if not scopes or len(provider.limits) < AGENT_BUCKETS_MAX:
+        return []
+    if not state.rules.fair_bucket_table:
+        return list(scopes)
+    agents = count_agents(provider)
+    copy_count = sum(agents.values())
+
+    def has_room(scope: str) -> bool:
+        # Each limit has a row of its own, besides those of its copies.
+        limit_count = len(agents) + (scope not in agents)
+        is_below_share = agents.get(scope, 0) + 1 < AGENT_BUCKETS_MAX // limit_count
+        return copy_count + limit_count < AGENT_BUCKETS_MAX or is_below_share
+
+    return [scope for scope in scopes if not has_room(scope)]
 
 
 def idle_ms(provider: Provider) -> int:

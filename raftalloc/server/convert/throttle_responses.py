@@ -116,6 +116,7 @@ def status_to_proto(status: LimitStatus) -> pb.RateLimitStatus:
         limit=_limit_to_proto(status.name, limit.scope, limit.spec),
         provider=_health_to_proto(status.health, limit.updated_ms),
         stopped_count=len(status.stopped),
+        rejects_new_agents=status.rejects_new_agents,
         waiters=status.waiters,
         fallback_leases=len(limit.leases),
     )

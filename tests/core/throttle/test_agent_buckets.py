@@ -196,6 +196,23 @@ def test_limit_has_a_share_of_a_full_table_and_a_deleted_one_has_none(monkeypatc
     harness.assert_replays()
 
 
+@pytest.mark.parametrize("rules", [9, 10])
+def test_listing_says_whether_a_new_agent_would_be_rejected(monkeypatch, rules):
+    monkeypatch.setattr(agent_buckets, "AGENT_BUCKETS_MAX", 10)
+    harness = ThrottleHarness(rules=rules)
+    harness.set(rate(100))
+    for team in ("crawl", "shop"):
+        harness.submit(quota(team))
+        harness.set(rate(3, HOUR), scope=f"each_agent:{team}")
+        for number in range(12):
+            statuses = limit_statuses(harness.state, NAME, harness.state.now_ms)
+            listed = {each.limit.scope: each.rejects_new_agents for each in statuses}
+            is_rejected = harness.acquire(who=caller(f"{team}{number}", team)).status != DONE
+            assert listed[f"each_agent:{team}"] == is_rejected
+            assert not listed[throttle.PROVIDER_SCOPE]
+        assert is_rejected
+
+
 def test_unknown_quota_is_rejected(harness):
     assert code_of(harness.set(rate(1), scope="each_agent:typo")) == rejections.UNKNOWN_QUOTA
 

@@ -4,6 +4,7 @@ import pytest
 
 from raftalloc import ConfigError, InvalidRequest, RateLimited, Rejected, SyncResourceManager
 from raftalloc.core.state.throttle.meters import Meters
+from raftalloc.core.throttle import agent_buckets
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.wiring import components
 
@@ -114,3 +115,10 @@ def test_nested_limit_stays_nested_until_that_is_changed_explicitly(manager, tmp
 def test_bad_nested_option_is_named(manager, options):
     with pytest.raises(InvalidRequest, match="nested"):
         manager.set_rate_limit("crm", requests="1/s", **options)
+
+
+def test_limit_reports_that_it_rejects_new_agents(manager, monkeypatch):
+    monkeypatch.setattr(agent_buckets, "AGENT_BUCKETS_MAX", 2)
+    assert not manager.set_rate_limit("crm", requests="2/day", **EACH).rejects_new_agents
+    assert admitted(manager, "crm", "acme") == 2
+    assert manager.get_rate_limit("crm", **EACH).rejects_new_agents

@@ -140,6 +140,7 @@ def _format_state(status: throttle_pb2.RateLimitStatus, available: int) -> str:
         ("paused", provider.paused_until_ms),
         (f"slowed to {_format_adaptive_rate(provider)}", provider.rate_percent < 100),
         (f"{status.stopped_count} {effect}", status.stopped_count),
+        ("no new agents", status.rejects_new_agents),
         ("empty", available <= 0),
     )
     return ", ".join(label for label, applies in states if applies) or "ok"
@@ -189,5 +190,7 @@ def _throttling_reasons(status: throttle_pb2.RateLimitStatus) -> Iterator[str]:
             yield f"{format_rate(bucket.rate)} is used up{held}"
         if 0 < bucket.effective_amount <= bucket.reserved_amount:
             yield f"all of {format_rate(bucket.rate)} is granted to allocations"
+    if status.rejects_new_agents:
+        yield "the provider has too many agents; new ones get THROTTLE_FULL until idle ones are removed"
     if status.waiters:
         yield f"callers are waiting in line; see `raftalloc limit explain {name}`"

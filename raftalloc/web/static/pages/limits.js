@@ -76,6 +76,7 @@ function providerPanel([name, limits], use) {
     badge(`breaker ${breaker}`, { closed: "good", open: "bad" }[breaker] ?? "warn"),
     billing_error && badge("blocked", "bad"),
     isPaused && badge("paused", "warn"),
+    limits.some((each) => each.rejects_new_agents) && badge("too many agents", "warn"),
     failed > 0 && badge(`${count(failed, "failed call")} in the last hour`, "warn"),
   ];
   return panel(title, [bucketTable(limits), problems.map((text) => h("p.note", text))], [recentUse(name, use), problems.length > 0 && resumeAction(name)]);

@@ -85,6 +85,15 @@ def test_list_and_show_report_the_state(fake_cluster, raftalloc, state, listed, 
     assert shown in raftalloc("limit", "show", "openai").stdout
 
 
+def test_list_and_show_report_that_new_agents_are_rejected(fake_cluster, raftalloc):
+    shown = status()
+    shown.rejects_new_agents = True
+    fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[shown]))
+    fake_cluster.respond("GetLimit", pb.GetLimitResponse(status=shown))
+    assert "no new agents" in raftalloc("limit", "list").stdout
+    assert "THROTTLE_FULL" in raftalloc("limit", "show", "openai").stdout
+
+
 def test_list_and_show_report_a_slowed_model(fake_cluster, raftalloc):
     shown = status()
     shown.stopped.add(model="large", status={"breaker": "closed", "rate_percent": 50})
