@@ -666,8 +666,8 @@ class ListQueueResponse(_message.Message):
         are held for it.
         """
         held_until_ms: _builtins.int
-        """Freed resources are held for the request until this time, or 0 if it has no hold. Its start
-        time is then unknown.
+        """When the request's hold on freed resources expires, or 0 if it has none. This is no start time:
+        the hold ends earlier if the request starts.
         """
         shortage_share_of: _builtins.str
         """The providers, GPUs or limit for which the request competes with another agent type, or empty."""

@@ -139,7 +139,7 @@ class QueueRow:
         share_millionths: Weighted share of the request's agent type.
         planned_start_ms: Start time that later requests must not delay.
         claim: Whether victims are being preempted for this request.
-        held_until_ms: When its hold expires, or 0. A request with a hold has no known start time.
+        held_until_ms: When its hold expires, or 0. The hold ends earlier if the request starts.
     """
 
     request: PendingRequestView

@@ -13,7 +13,7 @@ _OPTIONAL_COLUMNS: Final = (
     "ESTIMATE", "CLASS", "PRIORITY", "PLANNED", "PROGRAM", "USER", "PROJECT", "SHARE", "TYPE",
 )  # fmt: skip
 _HOLD_MEANING: Final = (
-    "a hold keeps freed capacity for its request, or only quota if only quota is short"
+    "until its request starts, a hold keeps freed capacity, or only quota if only quota is short"
 )
 
 
@@ -119,9 +119,9 @@ def _format_share(row: queue_pb2.ListQueueResponse.Row) -> str:
 
 
 def _format_planned_start(row: queue_pb2.ListQueueResponse.Row, *, is_past_state: bool) -> str:
-    """Format the planned start or the end of a hold, or a dash if there is neither."""
+    """Format the planned start or the expiry of a hold, or a dash if there is neither."""
     at_ms = row.held_until_ms or row.promised_start_ms
     when = output.format_relative_time(at_ms, is_past_state=is_past_state)
     if row.held_until_ms:
-        return f"hold ends {when}" if output.is_brief() else f"holding until {when}"
+        return f"hold expires {when}"
     return f"{when} (preempting)" if at_ms and row.claim else when

@@ -90,6 +90,14 @@ def test_piped_list_keeps_the_shortages_apart_from_the_rows(fake_cluster, raftal
     assert raftalloc("queue", "list").stderr == "pg: full\n"
 
 
+def test_hold_that_outlasts_the_estimated_start_is_shown_as_an_expiry(fake_cluster, raftalloc):
+    hour_ms = 3_600_000
+    row = {"request": {"id": 1, "estimate": {"start_ms": hour_ms}}, "held_until_ms": 5 * hour_ms}
+    fake_cluster.respond("ListQueue", queue_pb2.ListQueueResponse(rows=[row]))
+    fake_cluster.respond("GetQueue", queue_pb2.GetQueueResponse())
+    assert "hold expires 1970-01-01 05:00" in raftalloc("queue", "list").stdout
+
+
 def test_terminal_shows_overdue_requests_holds_and_likely_ranges(fake_cluster, terminal):
     minute_ms = 60_000
     now_ms = time.time_ns() // 10**6
@@ -105,6 +113,6 @@ def test_terminal_shows_overdue_requests_holds_and_likely_ranges(fake_cluster, t
     fake_cluster.respond("GetQueue", queue_pb2.GetQueueResponse())
     _, overdue, other, note, *_ = terminal("queue list")
     assert "overdue" in overdue
-    assert "hold ends in 30m" in overdue
+    assert "hold expires in 30m" in overdue
     assert "only quota" in note
     assert other.split() == ["0", "3", "0.0%", "-", "likely", "in", "20m", "to", "40m"]

@@ -7,6 +7,7 @@ import pytest
 from raftalloc.core.model.commands import CRITICAL, LOW, NO_BACKFILL, SetQueue
 from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.core.model.rules import RULES_8, RULES_9
+from raftalloc.core.query import views
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
@@ -84,6 +85,15 @@ def test_without_backfill_no_work_uses_the_kept_cards():
     harness = plan_whole_node(SetQueue(backfill=NO_BACKFILL))
     short_job = allocate("bolt", priority=LOW, gpu=UNIT, duration_ms=MINUTE)
     assert harness.submit(short_job).status == REJECTED
+
+
+def test_without_backfill_the_hold_ends_at_the_start_before_its_listed_expiry():
+    harness = plan_whole_node(SetQueue(backfill=NO_BACKFILL))
+    (request_id,) = harness.state.queue.requests
+    assert views.queue(harness.state)[0].held_until_ms == harness.state.now_ms + 5 * HOUR
+    harness.advance(HOUR)
+    assert has_started(harness, request_id)
+    assert not harness.state.planned_starts.by_id
 
 
 def test_plan_gives_up_its_cards_if_the_quota_will_not_be_free_after_all():
