@@ -133,3 +133,11 @@ def test_report_has_the_shortage_line_and_fits_the_terminal(manager, monkeypatch
         "  holders of db_connections include exporter (4) in this",
         "    process",
     ]
+
+
+def test_wait_at_a_per_agent_limit_names_what_the_agent_holds(manager, caplog):
+    manager.register_node("large", {"cpu": 8})
+    manager.set_quota("shop", {}, agent_limits={"cpu": 2})
+    with manager.acquire(cpu=2, agent_id="shop_1"):
+        wait_for_core(manager, "shop_1")
+    assert "holders of cpu include shop_1 (2)" in caplog.text
