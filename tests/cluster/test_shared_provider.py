@@ -1,4 +1,7 @@
-"""Agent processes share one provider's rate limit while leaders are killed."""
+"""Agent processes share one provider's rate limit while leaders are killed.
+
+`tests/client/throttle/test_state.py` checks the throughput across failovers, on a virtual clock.
+"""
 
 import asyncio
 import contextlib
@@ -19,7 +22,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(480)]
 
 AGENTS = campaign(short=4, long=8)
 KILLS = campaign(short=2, long=5)
-SECONDS_PER_LEADER = campaign(short=6, long=10)
+# More than a burst, so that every leader must hand out refilled tokens.
+CALLS_PER_LEADER = campaign(short=160, long=240)
 RATE = 20
 # Refill is not lost during an election of up to five seconds.
 BURST = 5 * RATE
@@ -53,15 +57,20 @@ def advance(agents):
         agent.stdin.write(b"\n")
 
 
-async def kill_leaders(cluster):
+async def await_calls(provider):
+    expected = provider.statuses[200] + CALLS_PER_LEADER
+    await until(lambda: provider.statuses[200] >= expected)
+
+
+async def kill_leaders(cluster, provider):
     for _ in range(KILLS):
-        await asyncio.sleep(SECONDS_PER_LEADER)
+        await await_calls(provider)
         await cluster.wait_responsive()
         leader = await cluster.wait_leader()
         await cluster.kill(leader)
         await cluster.wait_leader(other_than=leader)
         cluster.start(leader)
-    await asyncio.sleep(SECONDS_PER_LEADER)
+    await await_calls(provider)
 
 
 def test_agents_use_the_limit_and_get_no_429(tmp_path, run):
@@ -80,7 +89,7 @@ def test_agents_use_the_limit_and_get_no_429(tmp_path, run):
             async with start_agents(tmp_path, provider.url) as agents:
                 started = clock()
                 advance(agents)
-                await kill_leaders(cluster)
+                await kill_leaders(cluster, provider)
                 advance(agents)
                 lines = [await agent.stdout.readline() for agent in agents]
                 seconds = clock() - started
@@ -89,8 +98,8 @@ def test_agents_use_the_limit_and_get_no_429(tmp_path, run):
                 allowed = PROVIDER_BURST + RATE * seconds
                 print(f"{sum(calls)} of {allowed:.0f} calls in {seconds:.1f} s; by agent: {calls}")
                 assert provider.statuses == {200: AGENTS + sum(calls)}
-                # At most one burst goes unused. In the long run, that leaves 90% of `allowed`.
-                assert RATE * seconds <= sum(calls) <= BURST + RATE * seconds
+                # A slower machine only raises the upper bound.
+                assert (KILLS + 1) * CALLS_PER_LEADER <= sum(calls) <= BURST + RATE * seconds
                 assert min(calls) >= sum(calls) / AGENTS / 2
 
                 # Control: without the limiter, the same agents overrun the provider.
