@@ -4,7 +4,6 @@ Every query reads the view `orders`. It blocks while a test holds the gate, so c
 It also records its backend's lifetime so far, from which PostgreSQL computes how many connections overlapped.
 """
 
-import asyncio
 import os
 import re
 import runpy
@@ -21,12 +20,12 @@ import psycopg
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.replicas.ports import HOST
 from raftalloc.errors import Forbidden
 from tests.doc_examples import README, code_blocks, find_example, read
 from tests.integrations.export.servers import PASSWORD, Postgres, running
 from tests.manager.fleet import list_allocations
+from tests.single_replica import single_replica
 from tools.support.forking.programs import RAFTALLOC, python_with
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -185,11 +184,8 @@ def database(server, monkeypatch):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("databases") / "local"
-    cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
-    cluster.start()
-    yield cluster
-    asyncio.run(cluster.stop())
+    with single_replica(tmp_path_factory.mktemp("databases")) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,5 @@
 """Run the code of the applications guide under uvicorn, Celery on Redis, and pytest."""
 
-import asyncio
 import os
 import re
 import runpy
@@ -18,10 +17,10 @@ import pytest
 from celery import Celery
 
 from raftalloc import Rejected, SyncResourceManager
-from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.replicas.ports import HOST
 from tests.integrations.export.servers import Redis, running
 from tests.manager.fleet import list_allocations
+from tests.single_replica import single_replica
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -50,10 +49,8 @@ def project(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(project):
-    cluster = LocalCluster.create(project / "local", replicas=1, any_ports=True)
-    cluster.start()
-    yield cluster
-    asyncio.run(cluster.stop())
+    with single_replica(project) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

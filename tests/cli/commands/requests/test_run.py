@@ -15,8 +15,8 @@ import pytest
 
 from raftalloc import SyncResourceManager
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.cli.local_cluster import LocalCluster
 from tests.manager.fleet import list_allocations, until_ended, until_pending
+from tests.single_replica import single_replica
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 RUN = [sys.executable, "-m", "raftalloc.cli.main", "run"]
@@ -27,12 +27,8 @@ IGNORES_SIGTERM = (
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    cluster = LocalCluster.create(
-        tmp_path_factory.mktemp("run") / "local", replicas=1, any_ports=True
-    )
-    cluster.start()
-    yield cluster
-    asyncio.run(cluster.stop())
+    with single_replica(tmp_path_factory.mktemp("run")) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

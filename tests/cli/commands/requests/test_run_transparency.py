@@ -16,8 +16,8 @@ import pexpect
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.cli.local_cluster import LocalCluster
 from tests.doc_examples import ROOT, find_example
+from tests.single_replica import single_replica
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -68,11 +68,8 @@ def heavy(*values):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("transparency") / "local"
-    cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
-    cluster.start()
-    yield cluster
-    asyncio.run(cluster.stop())
+    with single_replica(tmp_path_factory.mktemp("transparency")) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
