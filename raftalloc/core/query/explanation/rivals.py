@@ -140,17 +140,15 @@ class _RivalSearch:
         rival_requests = self._competing_requests(quota_buckets)
         is_resubmitted = any(each.what in records.REQUEST_CHANGES for each in self._changes)
         if is_resubmitted or self._queued.request_id not in self._state.queue.requests:
-            return np.sort(ids[rival_requests]), ids[
-                :0
-            ]  # Any of them can start before it is submitted.
+            # Any of them can start before it is submitted.
+            return np.sort(ids[rival_requests]), ids[:0]
         earlier_requests = self._requests_ahead()
         overtaking_buckets = self._overtaking_buckets(
             rival_requests, earlier_requests, quota_buckets
         )
         overtaking_requests = ~earlier_requests & self._requests_in(overtaking_buckets)
-        return np.sort(ids[rival_requests & earlier_requests]), np.sort(
-            ids[rival_requests & overtaking_requests]
-        )
+        ahead_ids = np.sort(ids[rival_requests & earlier_requests])
+        return ahead_ids, np.sort(ids[rival_requests & overtaking_requests])
 
     def _competing_requests(self, quota_buckets: BucketMask) -> RequestMask:
         """Select the requests under a scarce quota, and those that may take a needed node or provider."""
