@@ -523,12 +523,12 @@ class Caller:
         self.outages.record_failure(address, error)
         if isinstance(error, OtherCluster) and self._router.record_other_cluster(address):
             raise Unauthenticated(str(error)) from error
+        if (surge := self._router.surge_at(address)) and surge.explains(error, handshake_by):
+            return
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
             self._router.set_leader(error.leader)
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
-        elif (surge := self._router.surge_at(address)) and surge.explains(error, handshake_by):
-            return
         elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
 

@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.rpc.status import OPEN_TIMED_OUT
-from raftalloc.errors import NoLeader, OutcomeUnknown, RaftallocError
+from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, RaftallocError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,6 +49,8 @@ class Surge:
 
     def explains(self, error: RaftallocError, handshake_by: float = math.inf) -> bool:
         """Return whether the load explains a failed attempt, so that no other replica would do better."""
+        if isinstance(error, NotLeader):  # The replica forwards the retry to the new leader.
+            return not self.is_over
         if isinstance(error, NoLeader):
             return not self.is_over and error.leaderless_for < ELECTION_S_MAX
         is_timeout = isinstance(error, OutcomeUnknown) or OPEN_TIMED_OUT in str(error)

@@ -15,7 +15,7 @@ from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import RESTART_S_MIN, STAY_S_MAX, Router
 from raftalloc.client.rpc.status import LEADER, OPEN_TIMED_OUT
 from raftalloc.client.rpc.surge import SURGE_S
-from raftalloc.errors import NoLeader, OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, RaftallocError, Unavailable
 from tools.simulation.loop import new_loop
 
 FIRST, REOPENED, LAST = ENDPOINTS = ("n1:1", "n2:1", "n3:1")
@@ -77,8 +77,9 @@ def test_client_leaves_a_connected_replica_that_stays_silent():
     assert Restart(TIMED_OUT, shakes_hands=True).renew() < RESTART_S_MIN + SURGE_S + 1
 
 
-def test_election_during_the_surge_does_not_move_a_client_that_was_answered():
-    restart = Restart(NoLeader("electing"), slow_s=0)
+@pytest.mark.parametrize("error", [NoLeader("electing"), NotLeader(), NotLeader(LAST)])
+def test_election_during_the_surge_does_not_move_a_client_that_was_answered(error):
+    restart = Restart(error, slow_s=0)
     restart.renew()
     restart.slow_s = 3
     restart.renew()
