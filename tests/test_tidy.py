@@ -180,14 +180,15 @@ def test_tools_do_not_import_tests():
 
 @pytest.mark.slow
 def test_no_unfinished_work_markers():
-    markers = re.compile(r"\bTODO\b|\bFIXME\b|\bXXX\b|\bHACK\b")
+    markers = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")
     assert _lines_that_match(markers) == []
 
 
 @pytest.mark.slow
 def test_no_private_paths_or_host_names():
+    # Each branch starts with a literal, so that the search can skip ahead.
     private = re.compile(
-        r"(?<![\w.$}*])/(?:home|root|Users|work)/|(?<=[\w.-])\.(?:corp|internal|lan)\b"
+        r"/(?<![\w.$}*]/)(?:home|root|Users|work)/|\.(?<=[\w.-]\.)(?:corp|internal|lan)\b"
     )
     assert _lines_that_match(private) == []
 
