@@ -180,7 +180,7 @@ def test_tools_do_not_import_tests():
 
 @pytest.mark.slow
 def test_no_unfinished_work_markers():
-    markers = re.compile(r"\b(?:TODO|FIXME|XXX|HACK)\b")
+    markers = re.compile(r"\bTODO\b|\bFIXME\b|\bXXX\b|\bHACK\b")
     assert _lines_that_match(markers) == []
 
 
