@@ -17,9 +17,9 @@ from tests.server.auth import support as auth
 
 
 @asynccontextmanager
-async def copy_of(source, directory):
+async def copy_of(source, directory, warn=pytest.fail):
     path = directory / "set-up.yaml"
-    path.write_text(to_yaml(await export_setup(source.admin, pytest.fail)))
+    path.write_text(to_yaml(await export_setup(source.admin, warn)))
     async with auth.open_harness() as target:
         plan = Plan(load_config(path, {}, embedded=True))
         await plan.compare(target.admin)
@@ -107,3 +107,50 @@ def test_export_under_older_rules_has_no_section_that_older_releases_reject():
 
     auth.run(scenario)
     assert "raise-rules 10" in warnings[0]
+
+
+def test_export_under_older_rules_keeps_the_tenant_of_a_deleted_quota_confined(tmp_path):
+    warnings = []
+
+    async def scenario(source):
+        client = source.admin
+        await source.add_quota("customer")
+        await source.add_quota("gone", "customer")
+        await source.bind("gus", "agent", quota="gone")
+        await client.quotas.delete_quota(quotas_pb2.DeleteQuotaRequest(agent_type="gone"))
+        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
+        async with copy_of(source, tmp_path, warnings.append) as target:
+            bindings = (await target.admin.access.list_access()).bindings
+        assert [each.quota for each in bindings if each.principal == "gus"] == ["gone"]
+
+    auth.run(scenario)
+    assert "kept bindings to deleted quotas" in warnings[0]
+
+
+def test_export_under_older_rules_omits_owners_and_implicit_quotas():
+    warnings = []
+    request = build_reserve_request(
+        name="burst",
+        workflow_id="w",
+        agent_type="risk",
+        resources={"cpu": 1},
+        duration="1h",
+        on_trigger="go",
+    )
+
+    async def scenario(source):
+        client = source.admin
+        await source.add_node("box")
+        await source.add_quota("risk")
+        tenant = await source.as_principal("tina", "agent", quota="risk")
+        await tenant.reservations.reserve(request)
+        await client.allocator.allocate(auth.request("crawl"))
+        limit = build_set_rate_limit_request("crm", requests="5/s", quota="crawl")
+        await client.throttle.set_limit(limit)
+        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
+        document = await export_setup(client, warnings.append)
+        assert not {"owner", "limited_protection"} & document["reservations"]["burst"].keys()
+        assert document["rate_limits"]["crm"]["quotas"] == {"crawl": {"requests": "5/s"}}
+
+    auth.run(scenario)
+    assert "left out `implicit`, `limited_protection`, `owner`" in warnings[0]
