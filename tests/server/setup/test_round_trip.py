@@ -208,7 +208,10 @@ def test_a_random_export_recreates_its_cluster(rng):
         assert read_through_api(copy) == read_through_api(source)
         assert apply_text(copy, path, export, prune=True) == []
         assert apply_text(source, path, empty, prune=True)
-        assert source.export_config() == empty
+        pruned = yaml.safe_load(source.export_config())
+        # A principal whose bindings were pruned must not regain the default role.
+        assert pruned.pop("former_principals", []) == sorted(values["bindings"].keys() - {"local"})
+        assert pruned == yaml.safe_load(empty)
 
 
 @pytest.fixture(scope="module")
