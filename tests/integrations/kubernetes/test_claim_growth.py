@@ -64,3 +64,23 @@ def test_stale_copy_of_an_allocation_does_not_undo_a_takeover(view, run):
     view.client.allocator.get.return_value.allocation = current
     run(supervisor.check(payer, stale))
     assert not view.client.allocator.rebind.called
+
+
+def test_grants_since_the_end_of_a_payer_are_void_before_the_watch_reports_it(view, run):
+    async def scenario():
+        growth = ClaimGrowth(view, AsyncMock())
+        await growth.catch_up()
+        view.pods.store("team/payer", None)
+        add_sharer(view, "a", {ALLOCATION_ANNOTATION: "1"}, nodeName="node")
+        add_sharer(view, "b", {ALLOCATION_ANNOTATION: "2"}, nodeName="node")
+        grants = [
+            Allocation(id=ms, request_id=ms, granted_ms=ms, fencing_token=1, resources={kind: 1})
+            for ms, kind in {9: "gpu", 10: "gpu", 11: "cpu"}.items()
+        ]
+        view.client.allocator.get_many.return_value = [None, Allocation(id=2)]
+        view.client.allocator.get.return_value.allocation = Allocation(id=1, ended_ms=10)
+        view.allocations.read = AsyncMock(return_value=grants)
+        assert not await growth.confirm([(view.pods.items["team/joiner"], grants[1])])
+        assert list(map(growth.is_valid, grants)) == [True, False, True]
+
+    run(scenario())

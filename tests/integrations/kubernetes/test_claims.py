@@ -19,7 +19,7 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.manifests import MOUNT, ZONE, volume
-from tests.integrations.kubernetes.site import WAITING, admin_environment, invoke
+from tests.integrations.kubernetes.site import LIVE, WAITING, admin_environment, cli, invoke
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.devices import NVIDIA, gpu, request
 from tools.support.kubernetes.plane import container, eventually
@@ -371,3 +371,72 @@ def test_end_of_one_duration_frees_no_quota_of_a_shared_claim(site, gpus):
     site.add_pod("other", **ONE)
     site.await_event("a", "Evicted")
     assert not site.logged("Granted")["other"]
+
+
+def terminate(site, name):
+    (allocation,) = (each for each in site.allocations() if each.agent_id.split("/")[2] == name)
+    cli(site.system, f"allocation terminate {allocation.id} --reason test")
+
+
+def assert_other_waits_for(site, gpus, name):
+    """Check that `other`, which was granted the payer's GPU, starts only after the claim's last pod."""
+    expected = [(name, LIVE), ("other", WAITING)]
+    eventually(lambda: site.states() == expected or not site.is_gated("other"))
+    assert site.is_gated("other")
+    gpus.await_charge(1)
+    assert not site.is_deleting(name)
+    site.remove(name)
+    site.await_node("other")
+
+
+def test_termination_of_each_payer_in_turn_admits_nothing(site, gpus):
+    share_at_the_limit(site, gpus, "a", "b", "c")
+    terminate(site, "a")
+    site.await_event("a", "Evicted")
+    terminate(site, "b")
+    assert_other_waits_for(site, gpus, "c")
+
+
+def test_end_of_the_duration_of_a_payer_admits_nothing(site, gpus):
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    shared = gpus.add_claim("shared", request())
+    start(site, "b", **shared)
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    site.add_pod("a", annotations={"duration": "3s"}, **URGENT, **shared)  # The highest rank pays.
+    site.await_event("a", "Evicted")
+    assert_other_waits_for(site, gpus, "b")
+
+
+@pytest.mark.parametrize("removed", ["", pytest.param("a", marks=pytest.mark.heavy)])
+def test_termination_of_a_payer_during_a_restart_admits_nothing(site, gpus, removed):
+    share_at_the_limit(site, gpus, "a", "b")
+    site.system.kill_controller()
+    terminate(site, "a")
+    site.remove(*removed)
+    site.system.start()
+    assert_other_waits_for(site, gpus, "b")
+
+
+@pytest.mark.heavy
+def test_termination_of_a_payer_admits_no_job(site, gpus):
+    share_at_the_limit(site, gpus, "a", "b")
+    site.remove("other")
+    queue_job(site, "train", 1, pod=ONE)
+    site.await_event("train", "Queued")
+    terminate(site, "a")
+    eventually(lambda: [state for _, state in site.states()] == [LIVE, WAITING])
+    assert site.placed().keys() == {"a", "b"}
+    site.remove("b")
+    eventually(lambda: site.placed().keys() - {"a"})
+
+
+def test_termination_of_the_last_payer_frees_the_quota_and_a_new_pod_needs_it(site, gpus):
+    shared = share_at_the_limit(site, gpus, "a")
+    terminate(site, "a")
+    site.await_node("other")
+    assert site.logged("Granted")["other"] == 1
+    site.add_pod("b", **shared)
+    eventually(lambda: site.events("b", "Queued") or not site.is_gated("b"))
+    assert site.is_gated("b")

@@ -10,6 +10,7 @@ import pytest
 
 from tests.integrations.kubernetes.gpus import ONE, TWO
 from tests.integrations.kubernetes.jobs import queue_job, terminating
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.plane import eventually
 
@@ -18,6 +19,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.heavy]
 STEPS = 60
 STEPS_PER_RESTART = 20
 STEPS_PER_CHECK = 3
+STEPS_PER_LOST_PAYER = 10
 
 
 def count_held(site):
@@ -40,6 +42,11 @@ def count_held(site):
     )
 
 
+def find_gpu_allocation(site, name):
+    own = (each for each in site.allocations() if each.agent_id.split("/")[2] == name)
+    return next((each for each in own if each.fencing_token and "gpu" in each.resources), None)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("limit", [4, 6], ids=["short-of-quota", "short-of-gpus"])
 def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
@@ -47,14 +54,12 @@ def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
     gpus.add_node("A100", "A100", "A100", cpu=100)
     gpus.add_node("A100", "T4", "T4", cpu=100)
     gpus.limit(limit)
-    specs = [
-        ONE,
-        ONE,
-        TWO,
-        gpus.add_template("either", devices.first_of(2, 1)),
+    gpus.create(PRIORITY_CLASSES, {"metadata": {"name": "test-payer"}, "value": 2_000_000})
+    shared = [
         gpus.add_claim("small", devices.request(1)),
         gpus.add_claim("large", devices.request(2)),
     ]
+    specs = [ONE, ONE, TWO, gpus.add_template("either", devices.first_of(2, 1)), *shared]
 
     def has_converged():
         held = count_held(site)
@@ -65,10 +70,33 @@ def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
         charged = sum(each.resources.get("gpu", 0) for each in on_nodes) / 1000
         return held == gpus.claimed() == charged == len(gpus.used_models())
 
+    def makes_room_for(name):
+        running = sorted(site.placed()) if has_converged() else []
+        if running and name not in running:
+            site.set_phase(random.choice(running), "Succeeded")
+        return name in running
+
+    def add_payer(name, **options):
+        """Have a pod pay for a claim that another one goes on using, and return its allocation."""
+        claim = random.choice(shared)
+        site.add_pod(f"{name}-peer", priorityClassName="test-critical", **claim)
+        eventually(lambda: makes_room_for(f"{name}-peer"), interval=1)
+        site.add_pod(f"{name}-rival", **ONE)
+        site.add_pod(name, priorityClassName="test-payer", **claim, **options)
+        return eventually(lambda: find_gpu_allocation(site, name))
+
     for step in range(1, STEPS + 1):
         is_restarting = step % STEPS_PER_RESTART == 0
+        payer = f"payer-{step}" if step % STEPS_PER_LOST_PAYER == 0 else ""
+        has_duration = step % (3 * STEPS_PER_LOST_PAYER) == 0
+        if payer:
+            allocation = add_payer(payer, annotations={"duration": "8s"} if has_duration else {})
         if is_restarting:
             site.system.kill_controller()
+        if payer:
+            if not has_duration:
+                cli(site.system, f"allocation terminate {allocation.id} --reason test")
+            eventually(lambda payer=payer: not find_gpu_allocation(site, payer))
         priority = random.choice(["test-low", "test-low", "", "test-critical"])
         spec = random.choice(specs) | {"priorityClassName": priority}
         action = random.choice(["pod", "pod", "job", "end", "end", "end"])
@@ -80,7 +108,12 @@ def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
             site.add_pod(f"pod-{step}", **spec)
         if is_restarting:
             site.system.start()
-        if step % STEPS_PER_CHECK == 0:
+        if payer:
+            # Like any pod whose allocation has ended, it uses no quota while it terminates.
+            eventually(
+                lambda payer=payer: site.remove(*terminating(site)) or payer not in site.placed()
+            )
+        if payer or step % STEPS_PER_CHECK == 0:
             eventually(has_converged, interval=0.3)
 
     def has_drained():

@@ -14,7 +14,7 @@ from raftalloc.integrations.kubernetes.model.naming import parse_agent
 from raftalloc.integrations.kubernetes.runtime.follower import Follower
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.client.client import Client
 
@@ -95,6 +95,13 @@ class AllocationCache:
         listed = self._client.allocator.list_all(request)
         return [allocation async for allocation in listed if self._is_ours(allocation)]
 
+    async def read_many(self, ids: Sequence[int]) -> list[Allocation | None]:
+        """Read allocations from the cluster. Those that have ended are None."""
+        allocations = []
+        for start in range(0, len(ids), _IDS_MAX):
+            allocations += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
+        return allocations
+
     def add(self, allocation: Allocation, index: int) -> None:
         """Record the outcome of a call at log `index`, unless the watch is already past it."""
         if index > self._index and allocation.id not in self._by_id:
@@ -163,9 +170,7 @@ class AllocationCache:
         new_events = (event for event in response.events if not self._has_seen(event))
         ids = list(dict.fromkeys(event.subject for event in new_events))
         forgotten = set(self._forgotten)
-        allocations = []
-        for start in range(0, len(ids), _IDS_MAX):
-            allocations += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
+        allocations = await self.read_many(ids)
         for event in response.events:
             if event.type == "Preempting":
                 self._noticed_at[event.subject] = event.index

@@ -40,11 +40,11 @@ class _User(NamedTuple):
     """A pod that names a claim. The least is the payer.
 
     Evicting the payer frees nothing while another user stays, so it is the hardest one to evict.
-    Among equals, it is the last to end, since the end of a duration frees the quota before any takeover.
+    Among equals, it is the last to end, since a late takeover voids grants (see `scheduling.claim_growth`).
     """
 
     is_waiting: bool
-    is_abandoned: bool
+    cannot_pay: bool
     is_unbound: bool
     is_managed: bool
     negated_rank: int
@@ -53,11 +53,11 @@ class _User(NamedTuple):
     key: str
 
 
-def _to_user(pod: Pod) -> _User:
+def _to_user(pod: Pod, *, has_lapsed: bool) -> _User:
     end = parse_time(pod.created) + pod.duration_ms / 1000 if pod.duration_ms else math.inf
     return _User(
         is_waiting=not (pod.node or pod.allocation_id),
-        is_abandoned=pod.is_abandoned(unix_time()),
+        cannot_pay=has_lapsed or pod.is_abandoned(unix_time()),
         is_unbound=not pod.node,
         is_managed=pod.is_managed,
         negated_rank=-pod.rank,
@@ -86,6 +86,8 @@ class Claims:
         self._users: dict[str, dict[str, _User]] = {}
         """By the claim's key and then the pod's."""
         self._payers: dict[str, _User] = {}
+        self._lapsed: dict[str, int] = {}
+        """The ID of each user's allocation that has ended, by the pod's key."""
         self._listeners: list[Callable[[], None]] = []
         self._reviews = WorkQueue("claims", self._review)  # Its only key is "".
         pods.amend = self._amend_pod
@@ -93,6 +95,14 @@ class Claims:
     def subscribe(self, listener: Callable[[], None]) -> None:
         """Call `listener` when the charge of a pod that does not exist yet may have changed."""
         self._listeners.append(listener)
+
+    def mark_lapsed(self, pod: Pod) -> None:
+        """Pass a pod's claims on to their other users, because its allocation has ended."""
+        self._lapsed[pod.key] = pod.allocation_id
+        self._pods.refresh([pod.key])
+
+    def has_lapsed(self, pod: Pod) -> bool:
+        return self._lapsed.get(pod.key) == pod.allocation_id
 
     async def run(self) -> None:
         caches = (self.devices.classes, self.devices.slices, self._templates, self._claims)
@@ -136,8 +146,11 @@ class Claims:
         if not ((old and old.claims) or (pod and pod.claims)):
             return pod
         users: dict[str, _User | None] = dict.fromkeys(_claim_keys(old) if old else ())
+        if not (pod and self.has_lapsed(pod)):
+            self._lapsed.pop(key, None)
         if pod and not pod.has_succeeded:
-            users.update(dict.fromkeys(_claim_keys(pod), _to_user(pod)))
+            current = _to_user(pod, has_lapsed=self.has_lapsed(pod))
+            users.update(dict.fromkeys(_claim_keys(pod), current))
         changed = [claim for claim, user in users.items() if self._set_user(claim, key, user)]
         for claim in changed:
             self._pods.refresh(self._users.get(claim, {}).keys() - {key})
@@ -189,7 +202,7 @@ class Claims:
             return charge
         payer = self._payers.get(reference.claim)
         other_payer = payer if payer and payer.key != pod.key else None
-        if other_payer and other_payer.is_abandoned and not pod.node:
+        if other_payer and other_payer.cannot_pay and not pod.node:
             # That pod still takes the GPUs from their node, but no quota is charged for them.
             charge = replace(charge, requests=Counter())
         elif other_payer and not other_payer.is_waiting:

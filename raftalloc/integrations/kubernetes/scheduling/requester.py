@@ -365,7 +365,8 @@ class Requester:
 
     def fits(self, pod: Pod, allocation: Allocation) -> bool:
         """Return whether a gated pod can be ungated with this allocation."""
-        if allocation.state != Allocation.STATE_LIVE:
+        is_live = allocation.state == Allocation.STATE_LIVE
+        if not (is_live and self._supervisor.claim_growth.is_valid(allocation)):
             return False
         approval = self.handover.approval_of(pod)
         # An approved request leaves out the kinds that no node has yet.
@@ -386,6 +387,9 @@ class Requester:
 
     async def ungate_all(self, agent: str, pairs: Sequence[tuple[Pod, Allocation]]) -> None:
         """Ungate each pod with its allocation, and end the reports on the agent's wait."""
+        if not await self._supervisor.claim_growth.confirm(pairs):
+            self.queue.add(agent)  # The next reconciliation releases the void grants.
+            return
         has_waited = self.waits.stop(agent)
         approval = self.handover.approvals.get(agent)
         # kube-scheduler may preempt for these, whatever raftalloc has granted.
