@@ -2,8 +2,9 @@
 
 Usage: python customer_agents.py CLUSTER_DIRECTORY AGENT_ID=CALLERS...
 
-It prints "ready", and runs from the first line of input to the second. It then prints each agent's times of
-admission as JSON, on the system's monotonic clock.
+It prints "ready", and starts with the first line of input. Each line is a number of further calls, and it prints
+"done" when every agent has made them. At the end of the input, it prints each agent's times of admission as JSON,
+on the system's monotonic clock.
 """
 
 import asyncio
@@ -21,6 +22,12 @@ async def call_repeatedly(limiter, times):
             times.append(asyncio.get_running_loop().time())
 
 
+async def await_calls(times, count):
+    expected = {agent_id: len(each) + count for agent_id, each in times.items()}
+    while any(len(times[agent_id]) < total for agent_id, total in expected.items()):  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+
+
 async def main(directory, *agents):
     cluster = LocalCluster.find(Path(directory))
     callers = dict(each.split("=") for each in agents)
@@ -30,7 +37,7 @@ async def main(directory, *agents):
     ) as manager:
         await manager.list_rate_limits()
         print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.readline)
+        line = await asyncio.to_thread(sys.stdin.readline)
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(
@@ -42,7 +49,10 @@ async def main(directory, *agents):
                 for agent_id, count in callers.items()
                 for _ in range(int(count))
             ]
-            await asyncio.to_thread(sys.stdin.readline)
+            while line:
+                await await_calls(times, int(line))
+                print("done", flush=True)
+                line = await asyncio.to_thread(sys.stdin.readline)
             for task in tasks:
                 task.cancel()
     print(json.dumps(times), flush=True)

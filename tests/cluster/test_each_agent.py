@@ -1,4 +1,7 @@
-"""Fifty agents in four processes each get their own rate while the leader is killed."""
+"""Fifty agents in four processes each get their own rate while the leader is killed.
+
+`tests/client/throttle/test_each_agent.py` checks the throughput and every interval's bound, on a virtual clock.
+"""
 
 import asyncio
 import contextlib
@@ -19,9 +22,8 @@ FLOODER = AGENTS[0]
 """It calls from every process, with 200 callers in each."""
 PROCESSES = 4
 RATE = BURST = 10
-SECONDS_PER_LEADER = 20
-CLOCK_SLACK_S = 0.1
-"""A caller reads the clock only when its task next runs, which may be well after its admission."""
+CALLS_PER_LEADER = 5 * BURST
+"""For each agent in each process."""
 
 
 @contextlib.asynccontextmanager
@@ -43,28 +45,25 @@ async def start_processes(directory):
             await process.wait()
 
 
-def peak_excess(times):
-    """Return the maximum of `calls - RATE * W` over all intervals."""
-    excess = peak = 0
-    for previous, at in zip(times[:1] + times, times, strict=False):
-        excess = max(0, excess - RATE * (at - previous)) + 1
-        peak = max(peak, excess)
-    return peak
+async def await_calls(processes):
+    for process in processes:
+        process.stdin.write(b"%d\n" % CALLS_PER_LEADER)
+    assert [await each.stdout.readline() for each in processes] == [b"done\n"] * PROCESSES
 
 
 async def call_through_failover(cluster, processes):
     """Return each agent's sorted times of admission, and the start and end of the run."""
     clock = asyncio.get_running_loop().time
     start = clock()
-    for process in processes:
-        process.stdin.write(b"\n")
-    await asyncio.sleep(SECONDS_PER_LEADER)
+    await await_calls(processes)
     leader = await cluster.wait_leader()
     await cluster.kill(leader)
     await cluster.wait_leader(other_than=leader)
-    await asyncio.sleep(SECONDS_PER_LEADER)
+    await await_calls(processes)
     end = clock()
-    outputs = await asyncio.gather(*(process.communicate(b"\n") for process in processes))
+    for process in processes:
+        process.stdin.close()
+    outputs = await asyncio.gather(*(process.communicate() for process in processes))
     found = [json.loads(output) for output, _ in outputs]
     times = {agent: sorted(at for each in found for at in each.get(agent, ())) for agent in AGENTS}
     return times, start, end
@@ -86,11 +85,8 @@ def test_every_agent_gets_its_rate_and_no_more(tmp_path, run):
     times, start, end = run(scenario(), timeout=200)
     allowed = BURST + RATE * (end - start)
     shares = {agent: sum(at <= end for at in each) / allowed for agent, each in times.items()}
-    peak = max(map(peak_excess, times.values()))
-    print(
-        f"agents got {min(shares.values()):.1%} to {max(shares.values()):.1%} of their bound, "
-        f"and the flooder {shares[FLOODER]:.1%}; the largest burst was {peak:.1f} of {BURST}"
-    )
-    assert min(shares.values()) >= 0.9
-    assert max(shares.values()) <= 1
-    assert peak <= BURST + RATE * CLOCK_SLACK_S
+    print(f"agents got {min(shares.values()):.1%} to {max(shares.values()):.1%} of their bound")
+    for admissions in times.values():
+        assert len(admissions) >= 2 * CALLS_PER_LEADER
+        # A caller that reads the clock late only raises its bound.
+        assert all(count <= BURST + RATE * (at - start) for count, at in enumerate(admissions, 1))
