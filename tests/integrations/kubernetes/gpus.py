@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack
 
+from raftalloc.api.v1.reservations_pb2 import ListReservationsRequest, Reservation
 from tests.integrations.kubernetes.site import WAITING, cli
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.plane import eventually
@@ -46,6 +47,19 @@ class Gpus:
 
     def limit(self, count, kind="gpu"):
         cli(self.site.system, f"quota set {self.site.namespace} {kind}={count}")
+
+    def reserve(self, amounts):
+        """Open a reservation from which the namespace's pods draw, for the length of the test."""
+        system, team = self.site.system, self.site.namespace
+        terms = f"--type {team} --shared-with {team} --start earliest --duration 1h"
+        cli(system, f"reservation create {team} {amounts} {terms}")
+
+        def read():
+            query = ListReservationsRequest(workflow_id=team)
+            return system.run(system.client.reservations.list(query)).reservations[0]
+
+        self._cleanup.callback(cli, system, f"reservation cancel {read().id}")
+        eventually(lambda: read().state == Reservation.STATE_OPEN)
 
     def await_models(self, node, *models):
         eventually(

@@ -440,3 +440,36 @@ def test_termination_of_the_last_payer_frees_the_quota_and_a_new_pod_needs_it(si
     site.add_pod("b", **shared)
     eventually(lambda: site.events("b", "Queued") or not site.is_gated("b"))
     assert site.is_gated("b")
+
+
+def start_from_a_reservation(site, gpus, name, **spec):
+    gpus.reserve("cpu=1")
+    start(site, name, **spec)
+    draws = [each for each in site.allocations() if each.reservation_id]
+    assert [each.agent_id.split("/")[2] for each in draws] == [name]
+
+
+@pytest.mark.parametrize("is_terminated", [pytest.param(True, marks=pytest.mark.heavy), False])
+def test_successor_that_draws_from_a_reservation_admits_nothing(site, gpus, is_terminated):
+    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
+    if is_terminated:
+        terminate(site, "a")
+    else:
+        site.remove("a")
+    assert_other_waits_for(site, gpus, "b")
+
+
+@pytest.mark.heavy
+def test_waiting_pods_and_jobs_queue_again_behind_a_successor_that_draws(site, gpus):
+    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
+    queue_job(site, "train", 1, pod=ONE)
+    site.await_event("train", "Queued")
+    site.remove("a")
+    eventually(
+        lambda: sorted(state for _, state in site.states()) == sorted([LIVE, WAITING, WAITING])
+    )
+    gpus.await_charge(1)
+    assert site.placed().keys() == {"b"}
+    gpus.limit(2)
+    site.remove("b")
+    site.await_agreement(2)

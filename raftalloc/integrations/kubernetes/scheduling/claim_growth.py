@@ -19,6 +19,7 @@ from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
+from raftalloc.integrations.kubernetes.scheduling.claim_draws import ShortDraws
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -43,6 +44,7 @@ class ClaimGrowth:
         self._lapsed_payers: list[Pod] = []
         """The payers whose gaps are still open."""
         self._void_ids: set[int] = set()
+        self._short_draws = ShortDraws(view)
         self._is_starting = True
         self._must_read_sharers = True
         self._lock = asyncio.Lock()
@@ -54,7 +56,7 @@ class ClaimGrowth:
         return bool(self._grown)
 
     def is_valid(self, grant: Allocation) -> bool:
-        return grant.id not in self._void_ids
+        return not (grant.id in self._void_ids or self._short_draws.is_revoked(grant))
 
     async def confirm(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Return whether pods may be ungated with their grants, even if the cache has yet to show a gap."""
@@ -62,7 +64,15 @@ class ClaimGrowth:
             return True
         self._must_read_sharers |= bool(self._sharers)
         await self.catch_up()
-        return all(self.is_valid(grant) for _, grant in pairs)
+        grants = [grant for _, grant in pairs]
+        namespace = pairs[0][0].namespace
+        if any(GPU in grant.resources for grant in grants) and self._short_draws.of(namespace):
+            async with self.paused():
+                await self._short_draws.enlarge(namespace)
+        if not all(map(self.is_valid, grants)):
+            return False
+        self._short_draws.mark_confirmed(grants)
+        return True
 
     def admit(self, pod: Pod, allocation_id: int) -> bool:
         """Note that a pod is about to be ungated. Return False if the payer that it relies on has left."""
@@ -90,6 +100,7 @@ class ClaimGrowth:
 
     def _on_allocation(self, allocation: Allocation) -> None:
         if self._view.allocations.get(allocation.id) is None:
+            self._short_draws.forget(allocation.id)
             self._on_ended(allocation.id)
 
     def _on_ended(self, allocation_id: int) -> None:
@@ -182,7 +193,10 @@ class ClaimGrowth:
                 return
             if pod.node:
                 await self._update_node(pod.node)  # The GPUs may have been subtracted from it.
-            await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
+            if allocation.reservation_id:
+                self._short_draws.add(pod)
+            else:
+                await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
 
 
 def _shared_claims(pod: Pod) -> set[str]:
