@@ -8,7 +8,7 @@ from functools import cache
 
 import pytest
 
-from raftalloc import Allocation
+from raftalloc import Allocation, SyncAllocation
 from raftalloc.core.model.commands import (
     CRITICAL,
     HIGH,
@@ -146,3 +146,5 @@ def test_field_survives_a_migration(field):
 def test_handle_shows_the_field(field):
     name = HANDLE_PROPERTIES.get(field.name, field.name)
     assert hasattr(Allocation, name), f"add Allocation.{name} (client/handles/allocation.py)"
+    remedy = f"declare SyncAllocation.{name} (manager/sync_handles.py)"
+    assert name in SyncAllocation.__annotations__ or hasattr(SyncAllocation, name), remedy
