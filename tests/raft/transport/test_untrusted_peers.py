@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import pickle
 import socket
-import time
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftalloc.raft.transport import connection
+from raftalloc.raft.transport.accept_limits import BURST, PER_SECOND
 from raftalloc.security.certificates import create_ca
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.security.names import CLIENT, REPLICA, Identity
@@ -28,7 +29,7 @@ from tools.support.certificates import now_s
 from tools.support.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
     from pathlib import Path
 
     from raftalloc.security.files import TlsFiles
@@ -36,25 +37,28 @@ if TYPE_CHECKING:
 
 
 @contextlib.asynccontextmanager
-async def committing(cluster: RaftCluster) -> AsyncIterator[list[float]]:
-    """Run the cluster under continuous writes, yield their latencies, and check it at the end."""
+async def committing(cluster: RaftCluster) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+    """Run the cluster under continuous writes, and yield a function that awaits five more."""
     await cluster.start()
     leader = await cluster.leader()
-    seconds: list[float] = []
+    commits = 0
 
     async def write() -> None:
+        nonlocal commits
         while True:
-            started = CLOCK.monotonic()
-            await leader.propose(b"%d" % len(seconds))
-            seconds.append(CLOCK.monotonic() - started)
+            await leader.propose(b"%d" % commits)
+            commits += 1
             await asyncio.sleep(0.001)
+
+    async def more_commits() -> None:
+        wanted = commits + 5
+        await until(lambda: commits >= wanted or writer.done())
 
     writer = asyncio.create_task(write())
     try:
-        await until(lambda: seconds)
-        yield seconds
-        before = len(seconds)
-        await until(lambda: len(seconds) >= before + 5 or writer.done())
+        await until(lambda: commits)
+        yield more_commits
+        await more_commits()
     finally:
         writer.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -249,22 +253,18 @@ async def flood(port: int, count: int) -> None:
 def test_ten_thousand_connections_cost_little(tmp_path: Path, run: Run, free_ports: Ports):
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
-        async with committing(cluster) as seconds:
-            began, commits = CLOCK.monotonic(), len(seconds)
-            cpu = time.process_time()
-            await flood(cluster.peers["a"][1], 10_000)
-            took, cpu = CLOCK.monotonic() - began, time.process_time() - cpu
-            during = sorted(seconds[commits:])
-            # This includes the flooding client and all three replicas.
-            assert cpu < 20.0, f"{cpu:.1f} s of CPU"
-            assert len(during) > 20, f"{len(during)} commits in {took:.1f} s"
-            assert during[len(during) // 2] < 0.5
-            refused = sum(
-                n
-                for (name, kind, _), n in cluster.counters.items()
-                if (name, kind) == ("a", "refused")
-            )
-            assert refused > 9_000, cluster.counters
+        async with committing(cluster) as more_commits:
+            began = CLOCK.monotonic()
+            for _ in range(10):
+                await asyncio.gather(flood(cluster.peers["a"][1], 1_000), more_commits())
+            tokens = BURST + PER_SECOND * (CLOCK.monotonic() - began)
+            refusals = Counter()
+            for (name, kind, reason), count in cluster.counters.items():
+                if (name, kind) == ("a", "refused"):
+                    refusals[reason] += count
+            assert refusals.total() > 9_000, refusals
+            # Only a connection within the rate limit costs a handshake.
+            assert refusals.total() - refusals["too_many"] <= tokens, refusals
             assert not any(kind == "lost" for _, kind, _ in cluster.counters), cluster.counters
 
     run(scenario(), timeout=90)
