@@ -44,6 +44,7 @@ async def measure(directory: Path, load: Load, *, halves_core: bool) -> Results:
         await _make_first_replica_lead(cluster)
         with on_cores(AGENT_CORES):
             await generators.add(load.mode, load.agents, load.start_seconds, int(is_working))
+        await _wait_for_grants(generators, load.agents)
         await asyncio.sleep(RENEWAL_SECONDS)
         if not halves_core:
             results |= await _kill_leader(cluster, generators, is_working=is_working)
@@ -51,6 +52,15 @@ async def measure(directory: Path, load: Load, *, halves_core: bool) -> Results:
             with half_speed(SERVER_CORES) if halves_core else nullcontext():
                 results |= await _restart_all(cluster, generators, load.agents)
     return results
+
+
+async def _wait_for_grants(generators: Generators, count: int) -> None:
+    """On a slow machine, the agents' start would otherwise last into the fault."""
+    granted = 0
+    async with asyncio.timeout(4 * OBSERVE_SECONDS):
+        while granted < count:
+            await asyncio.sleep(0.5)
+            granted += len((await generators.collect()).grant_seconds)
 
 
 async def _kill_leader(
