@@ -43,14 +43,15 @@ class KeepAlive:
         self,
         allocation: types_pb2.Allocation,
         *,
-        on_renewal: Callable[[types_pb2.Allocation], None],
+        on_renewal: Callable[[types_pb2.Allocation, float], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None] = lambda: None,
         leased_at: float | None = None,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
-        `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
+        `on_renewal` receives each result, and the loop time at which its renewal was sent.
+        `on_loss` is called once if the lease is lost.
         `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         `leased_at` is the loop time at which the lease began, and defaults to now.
         """
@@ -92,7 +93,7 @@ class KeepAlive:
         self,
         allocation: types_pb2.Allocation,
         granted_at: float,
-        on_renewal: Callable[[types_pb2.Allocation], None],
+        on_renewal: Callable[[types_pb2.Allocation, float], None],
         on_loss: Callable[[RaftallocError], None],
         on_unconfirmed: Callable[[], None],
     ) -> None:
@@ -120,7 +121,7 @@ class KeepAlive:
                 else:
                     expiry.cancel()
                     expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
-                    on_renewal(response.allocation)
+                    on_renewal(response.allocation, sent_at)
         finally:
             expiry.cancel()
 

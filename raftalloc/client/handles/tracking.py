@@ -289,9 +289,9 @@ class AllocationTracker:
         if self.on_change is not None:
             self.on_change(self)
 
-    def _on_renewal(self, message: types_pb2.Allocation) -> None:
+    def _on_renewal(self, message: types_pb2.Allocation, sent_at: float) -> None:
         self.unconfirmed = None
-        self._confirmed_at = loop_time()
+        self._confirmed_at = sent_at  # The reply may be late.
         self.update(message)
 
     def _on_unconfirmed(self) -> None:
