@@ -100,9 +100,15 @@ class AllocationTracker:
         self.is_rolling_back = False
         """Whether a failed release continues in the background."""
         self._has_ended = False
-        self.unconfirmed: RaftallocError | None = None
+        self._warnings: dict[int, RaftallocError] = {}
+        """By allocation ID, because each lease of a migration is renewed separately."""
+        self._replacement_leased_at: float | None = None
+        """A replacement's lease lasts at least a TTL from this loop time."""
+
+    @property
+    def unconfirmed(self) -> RaftallocError | None:
         """Set while the lease has not been confirmed for a TTL, or has ended but may have a replacement."""
-        self._confirmed_at: float | None = None
+        return self._warnings.get(self.message.id)
 
     @property
     def message(self) -> types_pb2.Allocation:
@@ -144,11 +150,11 @@ class AllocationTracker:
     def start_renewing(self, leased_at: float | None = None) -> None:
         """Pass the loop time at which the lease began, if that was before now."""
         allocation_id = self.message.id
-        self._confirmed_at = loop_time() if leased_at is None else leased_at
+        self._replacement_leased_at = loop_time() if leased_at is None else leased_at
         self._keep_alive.start(
             self.message,
             on_renewal=self._on_renewal,
-            on_unconfirmed=self._on_unconfirmed,
+            on_unconfirmed=lambda: self._on_unconfirmed(allocation_id),
             on_loss=lambda error: self._on_renewal_failure(allocation_id, error),
             leased_at=leased_at,
         )
@@ -268,9 +274,8 @@ class AllocationTracker:
         old = self.message
         self.message = allocation
         self.previous = None if has_ended else old
-        self.unconfirmed = None
-        # A replacement that is found late may be about to expire, but not before the original would.
-        self.start_renewing(self._confirmed_at)
+        self._warnings = {key: each for key, each in self._warnings.items() if key == old.id}
+        self.start_renewing(self._replacement_leased_at)
         _log.info(
             "allocation %d was replaced by %d on node %s", old.id, allocation.id, allocation.node_id
         )
@@ -290,22 +295,25 @@ class AllocationTracker:
             self.on_change(self)
 
     def _on_renewal(self, message: types_pb2.Allocation, sent_at: float) -> None:
-        self.unconfirmed = None
-        self._confirmed_at = sent_at  # The reply may be late.
+        self._warnings.pop(message.id, None)
+        # A replacement that is granted later lasts longer, and so does one with a migration deadline.
+        covers_replacement = not message.replacement_id or message.migrate_ms
+        if message.id == self.message.id and covers_replacement:
+            self._replacement_leased_at = sent_at
         self.update(message)
 
-    def _on_unconfirmed(self) -> None:
+    def _on_unconfirmed(self, allocation_id: int) -> None:
         warning = Rejected(
             LEASE_UNCONFIRMED,
-            f"the lease of allocation {self.message.id} has not been confirmed for "
+            f"the lease of allocation {allocation_id} has not been confirmed for "
             f"{self.message.lease_ttl_ms / 1000:g} s and may have expired",
             remedy="stop using the resources",
         )
         _log.warning("%s", warning)
-        self._set_unconfirmed(warning)
+        self._set_unconfirmed(allocation_id, warning)
 
-    def _set_unconfirmed(self, error: RaftallocError) -> None:
-        self.unconfirmed = error
+    def _set_unconfirmed(self, allocation_id: int, error: RaftallocError) -> None:
+        self._warnings[allocation_id] = error
         self._on_update()
 
     def _on_renewal_failure(self, allocation_id: int, error: RaftallocError) -> None:
@@ -317,7 +325,8 @@ class AllocationTracker:
     async def _confirm_loss(self, allocation_id: int, error: RaftallocError) -> None:
         """Check for a migration or rollback before reporting a failed renewal as a loss."""
         if isinstance(error, Rejected) and error.code == "LEASE_EXPIRED" and self.previous is None:
-            self._set_unconfirmed(error)  # The lookup can take as long as its timeout.
+            # The lookup can take as long as its timeout.
+            self._set_unconfirmed(allocation_id, error)
         outages = self._client._caller.outages
         failures = 0
         while self.is_held and self.message.id == allocation_id and not outages.is_client_closed:
@@ -325,7 +334,7 @@ class AllocationTracker:
                 await self.refresh(error)
             except (Unavailable, OutcomeUnknown):
                 if self.message.id == allocation_id:  # A notice may have brought the replacement.
-                    self._set_unconfirmed(error)
+                    self._set_unconfirmed(allocation_id, error)
                 await long_poll_backoff(failures)
                 failures += 1
             except RaftallocError as refresh_error:
@@ -342,8 +351,6 @@ class AllocationTracker:
         gone = self.message
         self.message = self.previous
         self.previous = None
-        if getattr(self.unconfirmed, "code", "") in ENDED_CODES:
-            self.unconfirmed = None
         self._keep_alive.stop(gone.id)
         self._on_move(_build_move(gone, self.message))
 

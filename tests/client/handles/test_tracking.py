@@ -1,52 +1,95 @@
-"""The lease of a migration's replacement, on a virtual clock."""
+"""The lease warnings of a migration, on a virtual clock. Leases last 6 s, and are renewed every 2 s."""
 
 import asyncio
+import math
 from types import SimpleNamespace
 
 import pytest
 
 from raftalloc.api.v1.allocator_pb2 import GetResponse, RenewResponse
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.client.handles.keepalive import KeepAlive, renewal_interval
-from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED, AllocationTracker
+from raftalloc.client.handles.keepalive import KeepAlive
+from raftalloc.client.handles.tracking import AllocationTracker
 from tools.simulation.loop import new_loop
 
-LEASE_S = 6
-ORIGINAL = Allocation(id=1, state=Allocation.STATE_LIVE, lease_ttl_ms=1000 * LEASE_S)
-MIGRATING = Allocation(id=1, state=Allocation.STATE_MIGRATING, replacement_id=2)
-REPLACEMENT = Allocation(id=2, state=Allocation.STATE_LIVE, lease_ttl_ms=1000 * LEASE_S)
+ORIGINAL = Allocation(id=1, state=Allocation.STATE_LIVE, lease_ttl_ms=6000)
+REPLACEMENT = Allocation(id=2, state=Allocation.STATE_LIVE, lease_ttl_ms=6000)
+
+
+class Migration:
+    """A cluster that announces a migration in its reply to the original's first renewal."""
+
+    def __init__(self, *, answered, reply_delay_s=0, lookup_s=0, has_deadline=True):
+        """`answered` has the number of renewals that get a reply, for the original and its replacement."""
+        self.answered = {ORIGINAL.id: answered[0], REPLACEMENT.id: answered[1]}
+        self.reply_delay_s = reply_delay_s
+        self.lookup_s = lookup_s
+        self.migrating = Allocation(
+            id=ORIGINAL.id,
+            state=Allocation.STATE_MIGRATING,
+            lease_ttl_ms=ORIGINAL.lease_ttl_ms,
+            replacement_id=REPLACEMENT.id,
+            migrate_ms=int(has_deadline),
+        )
+
+    async def renew(self, request, _timeout):
+        if not self.answered[request.allocation_id]:
+            await asyncio.Event().wait()
+        self.answered[request.allocation_id] -= 1
+        await asyncio.sleep(self.reply_delay_s)
+        is_original = request.allocation_id == ORIGINAL.id
+        return RenewResponse(allocation=self.migrating if is_original else REPLACEMENT)
+
+    async def get(self, _request):
+        await asyncio.sleep(self.lookup_s)
+        return GetResponse(allocation=REPLACEMENT)
+
+    def track(self, seconds):
+        """Return the tracker as it is after that time."""
+
+        async def run():
+            keep_alive = KeepAlive(self.renew)
+            tracker = AllocationTracker(
+                SimpleNamespace(allocator=self),
+                keep_alive,
+                card_reader=None,
+                message=ORIGINAL,
+                on_update=lambda: None,
+                on_move=lambda _: None,
+                on_loss=pytest.fail,
+            )
+            tracker.start_renewing()
+            await asyncio.sleep(seconds)
+            await keep_alive.close()
+            return tracker
+
+        tracker = new_loop().run(run())
+        assert tracker.message.id == REPLACEMENT.id
+        return tracker
 
 
 @pytest.mark.parametrize("reply_delay_s", [0, 3, 5.5])
 def test_replacement_is_unconfirmed_one_lease_after_the_last_renewal_was_sent(reply_delay_s):
-    answers = [RenewResponse(allocation=MIGRATING)]
+    assert Migration(answered=(1, 0), reply_delay_s=reply_delay_s).track(8.1).unconfirmed
 
-    async def renew(_request, _timeout):
-        """Announce the migration, and then answer no more."""
-        if not answers:
-            await asyncio.Event().wait()
-        await asyncio.sleep(reply_delay_s)
-        return answers.pop()
 
-    async def get(_request):
-        return GetResponse(allocation=REPLACEMENT)
+def test_renewals_of_the_original_do_not_confirm_its_replacement():
+    assert Migration(answered=(math.inf, 0)).track(60).unconfirmed
 
-    async def track():
-        keep_alive = KeepAlive(renew)
-        tracker = AllocationTracker(
-            SimpleNamespace(allocator=SimpleNamespace(get=get)),
-            keep_alive,
-            card_reader=None,
-            message=ORIGINAL,
-            on_update=lambda: None,
-            on_move=lambda move: keep_alive.stop(move.old_id),
-            on_loss=pytest.fail,
-        )
-        tracker.start_renewing()
-        await asyncio.sleep(renewal_interval(LEASE_S) + LEASE_S + 0.1)
-        await keep_alive.close()
-        return tracker
 
-    tracker = new_loop().run(track())
-    assert tracker.message.id == REPLACEMENT.id
-    assert getattr(tracker.unconfirmed, "code", None) == LEASE_UNCONFIRMED
+def test_unconfirmed_original_raises_no_warning_for_its_replacement():
+    assert Migration(answered=(1, math.inf)).track(8.1).unconfirmed is None
+
+
+def test_original_keeps_its_warning_if_the_migration_is_undone():
+    tracker = Migration(answered=(1, math.inf)).track(11)
+    tracker.update(ORIGINAL)
+    assert tracker.message.id == ORIGINAL.id
+    assert tracker.unconfirmed
+
+
+@pytest.mark.parametrize("has_deadline", [False, True])
+def test_late_replacement_outlasts_the_original_only_with_a_deadline(has_deadline):
+    migration = Migration(answered=(math.inf, 0), lookup_s=4.5, has_deadline=has_deadline)
+    is_confirmed = migration.track(8.1).unconfirmed is None
+    assert is_confirmed == has_deadline

@@ -47,7 +47,7 @@ PLANTED_BUGS = {
         "unwarned",
         AllocationTracker,
         "_on_unconfirmed",
-        lambda _: None,
+        lambda *_: None,
     ),
     "a loss is not reported": ("uninformed", Allocation, "_on_loss", lambda *_: None),
     "a timeout counts as a loss": ("false-loss", keepalive, "_is_transient", lambda _: False),
