@@ -102,7 +102,7 @@ class AllocationTracker:
         self._has_ended = False
         self._warnings: dict[int, RaftallocError] = {}
         """By allocation ID, because each lease of a migration is renewed separately."""
-        self._replacement_leased_at: float | None = None
+        self._replacement_leased_at = 0.0
         """A replacement's lease lasts at least a TTL from this loop time."""
 
     @property
@@ -303,6 +303,8 @@ class AllocationTracker:
         self.update(message)
 
     def _on_unconfirmed(self, allocation_id: int) -> None:
+        if allocation_id in self._warnings:
+            return
         warning = Rejected(
             LEASE_UNCONFIRMED,
             f"the lease of allocation {allocation_id} has not been confirmed for "
@@ -320,7 +322,11 @@ class AllocationTracker:
         if self.previous is not None and allocation_id == self.previous.id:
             self.previous = None
         elif allocation_id == self.message.id and not self._release_requested:
-            self._spawn(self._confirm_loss(allocation_id, error))
+            confirming = self._spawn(self._confirm_loss(allocation_id, error))
+            # The renewal's own timer has stopped, and the lookup may outlast the lease.
+            expires_at = self._replacement_leased_at + self.message.lease_ttl_ms / 1000
+            expiry = confirming.get_loop().call_at(expires_at, self._on_unconfirmed, allocation_id)
+            confirming.add_done_callback(lambda _: expiry.cancel())
 
     async def _confirm_loss(self, allocation_id: int, error: RaftallocError) -> None:
         """Check for a migration or rollback before reporting a failed renewal as a loss."""
@@ -377,10 +383,11 @@ class AllocationTracker:
                 raise
             return 0
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         task = asyncio.get_running_loop().create_task(coroutine, name=f"follow-{self.message.id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
 
 def _build_move(old: types_pb2.Allocation, new: types_pb2.Allocation) -> Move:

@@ -10,10 +10,12 @@ from raftalloc.api.v1.allocator_pb2 import GetResponse, RenewResponse
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.tracking import AllocationTracker
+from raftalloc.errors import Rejected
 from tools.simulation.loop import new_loop
 
 ORIGINAL = Allocation(id=1, state=Allocation.STATE_LIVE, lease_ttl_ms=6000)
 REPLACEMENT = Allocation(id=2, state=Allocation.STATE_LIVE, lease_ttl_ms=6000)
+OUTAGES = SimpleNamespace(is_client_closed=False)
 
 
 class Migration:
@@ -50,7 +52,7 @@ class Migration:
         async def run():
             keep_alive = KeepAlive(self.renew)
             tracker = AllocationTracker(
-                SimpleNamespace(allocator=self),
+                SimpleNamespace(allocator=self, _caller=SimpleNamespace(outages=OUTAGES)),
                 keep_alive,
                 card_reader=None,
                 message=ORIGINAL,
@@ -60,6 +62,7 @@ class Migration:
             )
             tracker.start_renewing()
             await asyncio.sleep(seconds)
+            tracker.stop()
             await keep_alive.close()
             return tracker
 
@@ -93,3 +96,18 @@ def test_late_replacement_outlasts_the_original_only_with_a_deadline(has_deadlin
     migration = Migration(answered=(math.inf, 0), lookup_s=4.5, has_deadline=has_deadline)
     is_confirmed = migration.track(8.1).unconfirmed is None
     assert is_confirmed == has_deadline
+
+
+class EndedReplacement(Migration):
+    """The replacement's first renewal is rejected, and later lookups get no reply."""
+
+    async def renew(self, request, timeout):
+        if request.allocation_id == REPLACEMENT.id:
+            self.lookup_s = 60
+            raise Rejected("ALREADY_ENDED", "allocation 2 has already ended")
+        return await super().renew(request, timeout)
+
+
+@pytest.mark.parametrize(("seconds", "is_warned"), [(7.9, False), (8.1, True)])
+def test_warning_does_not_wait_for_the_lookup_after_a_rejected_renewal(seconds, is_warned):
+    assert bool(EndedReplacement(answered=(1, 0)).track(seconds).unconfirmed) == is_warned
