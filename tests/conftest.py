@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_GRPC_CLEANUP_S = 10.0
+_CLEANUP_TIMEOUT_S = 10.0
 _CLEANUP_ITERATIONS_MAX = 10
 _QUICK_EXAMPLES = 25
 _LONG_TIMEOUT_S = 6 * 3600
@@ -258,17 +258,25 @@ async def _run_and_check_tasks(coroutine: Coroutine[Any, Any, T], timeout: float
 
 
 async def _let_tasks_finish() -> None:
-    """Wait for cancelled tasks and closed calls, each of which may cancel further tasks as it ends."""
+    """Wait for cancelled tasks and cleanup tasks, each of which may cancel further tasks as it ends."""
     for _ in range(_CLEANUP_ITERATIONS_MAX):
         await asyncio.sleep(0)
         tasks = _other_tasks()
-        if calls := [task for task in tasks if "_cygrpc" in repr(task) or "_AioCall" in repr(task)]:
-            # gRPC's internal tasks end only when its polling thread notifies them.
-            _, still_open = await asyncio.wait(calls, timeout=_GRPC_CLEANUP_S)
+        if cleanups := list(filter(_is_cleanup, tasks)):
+            _, still_open = await asyncio.wait(cleanups, timeout=_CLEANUP_TIMEOUT_S)
             if still_open:
                 return
         elif not any(task.cancelling() for task in tasks):
             return
+
+
+def _is_cleanup(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task ends by itself, at a time that the test does not control.
+
+    gRPC's internal tasks end when its polling thread notifies them. gRPC also abandons the
+    generators of cancelled streams, which asyncio closes in a task once they are garbage collected.
+    """
+    return any(name in repr(task) for name in ("_cygrpc", "_AioCall", "async_generator_athrow"))
 
 
 def _other_tasks() -> list[asyncio.Task[Any]]:
