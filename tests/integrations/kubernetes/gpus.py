@@ -9,6 +9,12 @@ from tools.support.kubernetes.plane import eventually
 
 ONE = devices.from_template("one")
 TWO = devices.from_template("two")
+URGENT = {"priorityClassName": "test-critical"}
+
+
+def start(site, name, **spec):
+    site.add_pod(name, **spec)
+    return site.await_node(name)
 
 
 class Gpus:

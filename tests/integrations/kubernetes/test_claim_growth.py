@@ -36,14 +36,14 @@ def view():
 
 
 def test_pod_is_not_ungated_once_its_payer_has_left(view):
-    growth = ClaimGrowth(view, AsyncMock())
+    growth = ClaimGrowth(view, AsyncMock(), Mock())
     joiner = view.pods.items["team/joiner"]
     view.pods.store("team/payer", None)
     assert not growth.admit(joiner, 2)
 
 
 def test_pod_that_is_being_ungated_takes_the_charge_over(view, run):
-    growth = ClaimGrowth(view, AsyncMock())
+    growth = ClaimGrowth(view, AsyncMock(), Mock())
     joiner = view.pods.items["team/joiner"]
     grant = Allocation(id=2, agent_id=joiner.agent, node_id="node", resources=joiner.resources)
     view.client.allocator.get.return_value.allocation = grant
@@ -56,7 +56,13 @@ def test_pod_that_is_being_ungated_takes_the_charge_over(view, run):
 
 def test_stale_copy_of_an_allocation_does_not_undo_a_takeover(view, run):
     supervisor = Supervisor(
-        view, Mock(), Counter(), Mock(), preemptors=Mock(), update_node=AsyncMock()
+        view,
+        Mock(),
+        Counter(),
+        Mock(),
+        preemptors=Mock(),
+        update_node=AsyncMock(),
+        reconcile=Mock(),
     )
     payer = view.pods.items["team/payer"]
     current = Allocation(id=1, agent_id=payer.agent, node_id="node", resources=payer.resources)
@@ -68,7 +74,7 @@ def test_stale_copy_of_an_allocation_does_not_undo_a_takeover(view, run):
 
 def test_grants_since_the_end_of_a_payer_are_void_before_the_watch_reports_it(view, run):
     async def scenario():
-        growth = ClaimGrowth(view, AsyncMock())
+        growth = ClaimGrowth(view, AsyncMock(), Mock())
         await growth.catch_up()
         view.pods.store("team/payer", None)
         add_sharer(view, "a", {ALLOCATION_ANNOTATION: "1"}, nodeName="node")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
-from tests.integrations.kubernetes.gpus import ONE, TWO
+from tests.integrations.kubernetes.gpus import ONE, TWO, URGENT, start
 from tests.integrations.kubernetes.jobs import (
     finish,
     label_job,
@@ -19,20 +19,14 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.manifests import MOUNT, ZONE, volume
-from tests.integrations.kubernetes.site import LIVE, WAITING, admin_environment, cli, invoke
+from tests.integrations.kubernetes.site import WAITING, admin_environment, invoke
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.devices import NVIDIA, gpu, request
 from tools.support.kubernetes.plane import container, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-URGENT = {"priorityClassName": "test-critical"}
 MIG = "nvidia.com/mig-1g.5gb"
-
-
-def start(site, name, **spec):
-    site.add_pod(name, **spec)
-    return site.await_node(name)
 
 
 def usage(site, kind):
@@ -84,33 +78,6 @@ def test_requests_add_up_once_for_all_containers_and_fill_the_quota(site, gpus):
     site.add_pod("second", **ONE)
     assert "used: nvidia.com/gpu=4" in site.await_event("second", "Queued")
     site.remove("first")
-    gpus.await_charge(1)
-
-
-def test_shared_claim_is_charged_once_until_its_last_pod_ends(site, gpus):
-    gpus.add_node("A100")
-    gpus.add_node("A100")
-    gpus.limit(1)
-    shared = gpus.add_claim("shared", request())
-    for name in "abc":
-        site.add_pod(name, **shared)
-    site.await_agreement(3)
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
-    for name, left in {"a": 2, "b": 1}.items():
-        site.remove(name)
-        site.await_agreement(left)
-        gpus.await_charge(1)
-    assert not site.logged("Granted")["other"]
-    site.remove("c")
-    site.await_node("other")
-
-
-def test_job_needs_quota_for_its_shared_claim_once(site, gpus):
-    gpus.add_node("A100")
-    gpus.limit(1)
-    queue_job(site, "train", 3, pod=gpus.add_claim("shared", request()))
-    site.await_agreement(3)
     gpus.await_charge(1)
 
 
@@ -288,54 +255,6 @@ def test_old_role_counts_no_claim_and_the_new_one_charges_running_pods(site, gpu
     assert not terminating(site)
 
 
-def share_at_the_limit(site, gpus, *names):
-    """Start pods on one claim that fills the quota, and queue the pod `other` behind them."""
-    gpus.add_node("A100", "A100")
-    gpus.limit(1)
-    shared = gpus.add_claim("shared", request())
-    for name in names:
-        start(site, name, **shared)
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
-    return shared
-
-
-@pytest.mark.heavy
-def test_payer_that_ends_during_a_restart_frees_no_quota(site, gpus):
-    share_at_the_limit(site, gpus, "a", "b")
-    site.system.kill_controller()
-    site.remove("a")
-    site.system.start()
-    eventually(lambda: "a" not in dict(site.states()) and gpus.charged())
-    assert not site.logged("Granted")["other"]
-
-
-def test_payer_that_is_stuck_terminating_frees_no_quota(site, gpus):
-    share_at_the_limit(site, gpus, "a", "b")
-    site.plane.delete(f"{site.path}/pods/a", gracePeriodSeconds=1)
-    site.await_event("a", "Abandoned")
-    assert not site.logged("Granted")["other"]
-
-
-@pytest.mark.heavy
-def test_pod_needs_quota_for_the_claim_of_one_that_is_stuck_terminating(site, gpus):
-    shared = share_at_the_limit(site, gpus, "a")
-    site.plane.delete(f"{site.path}/pods/a", gracePeriodSeconds=1)
-    site.await_node("other")
-    site.add_pod("b", **shared)
-    eventually(lambda: site.events("b", "Queued") or not site.is_gated("b"))
-    assert site.is_gated("b")
-    site.remove("other")
-    site.await_node("b")
-
-
-def test_preemption_for_quota_waits_for_every_pod_of_a_shared_claim(site, gpus):
-    share_at_the_limit(site, gpus, "a", "b")
-    site.add_pod("urgent", **ONE, **URGENT)
-    eventually(lambda: site.remove(*terminating(site)) or "urgent" in site.placed())
-    assert site.placed().keys() == {"urgent"}
-
-
 def test_open_ended_claim_needs_no_quota_for_a_node_that_it_does_not_tolerate(site, gpus):
     gpus.add_node("A100", "A100", taints=[{"key": "reserved", "effect": "NoSchedule"}])
     gpus.add_node("T4")
@@ -345,7 +264,11 @@ def test_open_ended_claim_needs_no_quota_for_a_node_that_it_does_not_tolerate(si
 
 
 def test_claimed_gpu_is_in_the_fair_share_the_explanation_and_the_bill(site, gpus, tmp_path):
-    share_at_the_limit(site, gpus, "a")
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    start(site, "a", **ONE)
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
     query = GetQuotaUsageRequest(agent_type=site.namespace)
     quota = site.system.run(site.system.client.quotas.get_quota_usage(query)).quota
     assert quota.share_millionths == 500_000
@@ -359,117 +282,3 @@ def test_claimed_gpu_is_in_the_fair_share_the_explanation_and_the_bill(site, gpu
     report = subprocess.check_output(command, env=environment, text=True)
     rows = (row for row in csv.DictReader(report.splitlines()) if row["group"] == site.namespace)
     assert sum(float(row["cost"] or 0) for row in rows) > 0, report
-
-
-@pytest.mark.heavy
-def test_end_of_one_duration_frees_no_quota_of_a_shared_claim(site, gpus):
-    gpus.add_node("A100", "A100")
-    gpus.limit(1)
-    shared = gpus.add_claim("shared", request())
-    start(site, "a", annotations={"duration": "10s"}, **shared)
-    start(site, "b", **shared)
-    site.add_pod("other", **ONE)
-    site.await_event("a", "Evicted")
-    assert not site.logged("Granted")["other"]
-
-
-def terminate(site, name):
-    (allocation,) = (each for each in site.allocations() if each.agent_id.split("/")[2] == name)
-    cli(site.system, f"allocation terminate {allocation.id} --reason test")
-
-
-def assert_other_waits_for(site, gpus, name):
-    """Check that `other`, which was granted the payer's GPU, starts only after the claim's last pod."""
-    expected = [(name, LIVE), ("other", WAITING)]
-    eventually(lambda: site.states() == expected or not site.is_gated("other"))
-    assert site.is_gated("other")
-    gpus.await_charge(1)
-    assert not site.is_deleting(name)
-    site.remove(name)
-    site.await_node("other")
-
-
-def test_termination_of_each_payer_in_turn_admits_nothing(site, gpus):
-    share_at_the_limit(site, gpus, "a", "b", "c")
-    terminate(site, "a")
-    site.await_event("a", "Evicted")
-    terminate(site, "b")
-    assert_other_waits_for(site, gpus, "c")
-
-
-def test_end_of_the_duration_of_a_payer_admits_nothing(site, gpus):
-    gpus.add_node("A100", "A100")
-    gpus.limit(1)
-    shared = gpus.add_claim("shared", request())
-    start(site, "b", **shared)
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
-    site.add_pod("a", annotations={"duration": "3s"}, **URGENT, **shared)  # The highest rank pays.
-    site.await_event("a", "Evicted")
-    assert_other_waits_for(site, gpus, "b")
-
-
-@pytest.mark.parametrize("removed", ["", pytest.param("a", marks=pytest.mark.heavy)])
-def test_termination_of_a_payer_during_a_restart_admits_nothing(site, gpus, removed):
-    share_at_the_limit(site, gpus, "a", "b")
-    site.system.kill_controller()
-    terminate(site, "a")
-    site.remove(*removed)
-    site.system.start()
-    assert_other_waits_for(site, gpus, "b")
-
-
-@pytest.mark.heavy
-def test_termination_of_a_payer_admits_no_job(site, gpus):
-    share_at_the_limit(site, gpus, "a", "b")
-    site.remove("other")
-    queue_job(site, "train", 1, pod=ONE)
-    site.await_event("train", "Queued")
-    terminate(site, "a")
-    eventually(lambda: [state for _, state in site.states()] == [LIVE, WAITING])
-    assert site.placed().keys() == {"a", "b"}
-    site.remove("b")
-    eventually(lambda: site.placed().keys() - {"a"})
-
-
-def test_termination_of_the_last_payer_frees_the_quota_and_a_new_pod_needs_it(site, gpus):
-    shared = share_at_the_limit(site, gpus, "a")
-    terminate(site, "a")
-    site.await_node("other")
-    assert site.logged("Granted")["other"] == 1
-    site.add_pod("b", **shared)
-    eventually(lambda: site.events("b", "Queued") or not site.is_gated("b"))
-    assert site.is_gated("b")
-
-
-def start_from_a_reservation(site, gpus, name, **spec):
-    gpus.reserve("cpu=1")
-    start(site, name, **spec)
-    draws = [each for each in site.allocations() if each.reservation_id]
-    assert [each.agent_id.split("/")[2] for each in draws] == [name]
-
-
-@pytest.mark.parametrize("is_terminated", [pytest.param(True, marks=pytest.mark.heavy), False])
-def test_successor_that_draws_from_a_reservation_admits_nothing(site, gpus, is_terminated):
-    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
-    if is_terminated:
-        terminate(site, "a")
-    else:
-        site.remove("a")
-    assert_other_waits_for(site, gpus, "b")
-
-
-@pytest.mark.heavy
-def test_waiting_pods_and_jobs_queue_again_behind_a_successor_that_draws(site, gpus):
-    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
-    queue_job(site, "train", 1, pod=ONE)
-    site.await_event("train", "Queued")
-    site.remove("a")
-    eventually(
-        lambda: sorted(state for _, state in site.states()) == sorted([LIVE, WAITING, WAITING])
-    )
-    gpus.await_charge(1)
-    assert site.placed().keys() == {"b"}
-    gpus.limit(2)
-    site.remove("b")
-    site.await_agreement(2)

@@ -36,6 +36,7 @@ class AllocationCache:
 
     Attributes:
         inherited: The IDs of the allocations that a load has found, whose history is unknown.
+        retained: The IDs of those that keep a claim's GPUs for another pod (see `scheduling.claim_holders`).
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
@@ -53,6 +54,7 @@ class AllocationCache:
         self._noticed_at: dict[int, int] = {}
         """The log index at which the watch or a load has found each victim's notice, by ID."""
         self.inherited: set[int] = set()
+        self.retained: set[int] = set()
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
         """The log index up to which the watch has been applied."""
@@ -68,6 +70,10 @@ class AllocationCache:
 
     def of(self, agent: str) -> list[Allocation]:
         return self._collect(self._by_agent.get(agent, ()))
+
+    def usable_by(self, agent: str) -> list[Allocation]:
+        """Return an agent's allocations and pending requests, except for the retained ones."""
+        return [each for each in self.of(agent) if each.id not in self.retained]
 
     def on(self, node: str) -> list[Allocation]:
         return self._collect(self._by_node.get(node, ()))

@@ -104,6 +104,12 @@ class Claims:
     def has_lapsed(self, pod: Pod) -> bool:
         return self._lapsed.get(pod.key) == pod.allocation_id
 
+    def is_payer(self, pod: Pod, claim: str) -> bool:
+        return claim in self._payers and self._payers[claim].key == pod.key
+
+    def has_managed_payer(self, claim: str) -> bool:
+        return claim in self._payers and self._payers[claim].is_managed
+
     async def run(self) -> None:
         caches = (self.devices.classes, self.devices.slices, self._templates, self._claims)
         missing = [cache.plural for cache in caches if not await cache.try_list()]

@@ -89,6 +89,7 @@ class Restrictions:
             allocation.node_id
             for allocation in self._allocations.of_groups()
             if allocation.id not in self._occupancy.pods_by_allocation
+            if allocation.id not in self._allocations.retained
         }
         reported = {node.node_id for node in self._response.nodes if node.avoided}
         return (kept_for_groups | reported) & self._nodes.items.keys()

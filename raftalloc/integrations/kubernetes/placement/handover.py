@@ -229,7 +229,7 @@ class Handover:
         # A pending request has no `node_id`. A grant has one, even if that is `UNPLACED`.
         is_in_use = any(
             allocation.node_id or allocations.victims(allocation.id)
-            for allocation in allocations.of(agent)
+            for allocation in allocations.usable_by(agent)
         )
         if agent in self._blocked and is_in_use:
             return False
@@ -237,7 +237,7 @@ class Handover:
 
     def _is_blocked(self, agent: str) -> bool:
         """Return whether an agent has neither a grant nor victims that are on their way out."""
-        for allocation in self._view.allocations.of(agent):
+        for allocation in self._view.allocations.usable_by(agent):
             if allocation.node_id:
                 return False
             victims = self._view.allocations.victims(allocation.id)

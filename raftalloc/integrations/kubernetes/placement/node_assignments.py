@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.api.v1.allocator_pb2 import RebindRequest
+from raftalloc.api.v1.allocator_pb2 import RebindRequest, ResizeRequest
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
 
@@ -24,15 +24,27 @@ async def rebind(
 ) -> None:
     """Move an allocation to a node or `UNPLACED`. `amounts` are charged even beyond its quota."""
     pods = () if node == UNPLACED else view.occupancy.on(node)
+    running_ids = {pod.allocation_id for pod in pods if _must_stay(view, pod)}
     request = RebindRequest(
         allocation_id=allocation.id,
         fencing_token=allocation.fencing_token,
         agent_id=allocation.agent_id,
         node_id=node,
         resources=amounts,
-        running_ids=[pod.allocation_id for pod in pods if _must_stay(view, pod)],
+        running_ids=sorted(running_ids | view.allocations.retained),
     )
     await view.client.allocator.rebind(request)
+
+
+async def resize(view: View, allocation: Allocation, amounts: Mapping[str, int]) -> None:
+    """Replace an allocation's amounts, within its quota and its node's free capacity."""
+    request = ResizeRequest(
+        allocation_id=allocation.id,
+        fencing_token=allocation.fencing_token,
+        agent_id=allocation.agent_id,
+        resources=amounts,
+    )
+    await view.client.allocator.resize(request)
 
 
 def _must_stay(view: View, pod: Pod) -> bool:

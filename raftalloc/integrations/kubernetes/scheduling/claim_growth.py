@@ -1,11 +1,13 @@
 """Charge admitted pods for further claimed GPUs before other work can be granted those.
 
 A pod's charge grows when it takes over a shared claim, when an unknown class turns out to give GPUs, and
-when it was started by a controller that did not count claims.
+when it was started by a controller that did not count claims. If raftalloc refuses a takeover, the GPUs
+stay with their holder (see `claim_holders`).
 
-A duration or an operator can end a payer's allocation without the controller. That opens a *gap*, in which
-raftalloc can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with
-them, and raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
+A duration or an operator can end a holder without the controller. That opens a *gap*, in which raftalloc
+can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with them, and
+raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
+If that takeover is refused, the pod uses GPUs without a grant, and the supervisor evicts it.
 """
 
 from __future__ import annotations
@@ -15,24 +17,34 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
-from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
+from raftalloc.integrations.kubernetes.model.pods import is_provided
+from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
-from raftalloc.integrations.kubernetes.scheduling.claim_draws import ShortDraws
+from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
-    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
 class ClaimGrowth:
-    """Enlarges allocations, even beyond a quota. `update_node` registers a node's current capacity."""
+    """Enlarges allocations, even beyond a quota.
 
-    def __init__(self, view: View, update_node: Callable[[str], Awaitable[None]]) -> None:
+    `update_node` registers a node's current capacity, and `reconcile` queues an agent.
+    """
+
+    def __init__(
+        self,
+        view: View,
+        update_node: Callable[[str], Awaitable[None]],
+        reconcile: Callable[[str], None],
+    ) -> None:
+        self.holders = ClaimHolders(view, reconcile)
         self._view = view
         self._update_node = update_node
         self._grown: set[str] = set()
@@ -41,10 +53,9 @@ class ClaimGrowth:
         """The allocation ID of each pod that relies on a payer and is being ungated, by key."""
         self._sharers: dict[int, Pod] = {}
         """The pods that pay or could pay for the GPUs of a named claim, by allocation ID."""
-        self._lapsed_payers: list[Pod] = []
-        """The payers whose gaps are still open."""
+        self._gaps: dict[int, set[str]] = {}
+        """The claims of each open gap, by the ID of the allocation whose end opened it."""
         self._void_ids: set[int] = set()
-        self._short_draws = ShortDraws(view)
         self._is_starting = True
         self._must_read_sharers = True
         self._lock = asyncio.Lock()
@@ -56,7 +67,7 @@ class ClaimGrowth:
         return bool(self._grown)
 
     def is_valid(self, grant: Allocation) -> bool:
-        return not (grant.id in self._void_ids or self._short_draws.is_revoked(grant))
+        return grant.id not in self._void_ids
 
     async def confirm(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Return whether pods may be ungated with their grants, even if the cache has yet to show a gap."""
@@ -64,15 +75,7 @@ class ClaimGrowth:
             return True
         self._must_read_sharers |= bool(self._sharers)
         await self.catch_up()
-        grants = [grant for _, grant in pairs]
-        namespace = pairs[0][0].namespace
-        if any(GPU in grant.resources for grant in grants) and self._short_draws.of(namespace):
-            async with self.paused():
-                await self._short_draws.enlarge(namespace)
-        if not all(map(self.is_valid, grants)):
-            return False
-        self._short_draws.mark_confirmed(grants)
-        return True
+        return all(self.is_valid(grant) for _, grant in pairs)
 
     def admit(self, pod: Pod, allocation_id: int) -> bool:
         """Note that a pod is about to be ungated. Return False if the payer that it relies on has left."""
@@ -87,31 +90,45 @@ class ClaimGrowth:
     def _on_pod(self, key: str, old: Pod | None, new: Pod | None) -> None:
         if not (old and new and old.version == new.version):
             self._joining.pop(key, None)
+        if self.holders.remove_dependent(key):
+            self._grown.add(key)
+        if old and old.claims:
+            self.holders.forget_unmanaged(old)
         if old and self._sharers.get(old.allocation_id) == old:
             del self._sharers[old.allocation_id]
         is_admitted = new and (new.allocation_id or key in self._joining)
         if not (new and new.claims and is_admitted) or new.has_succeeded:
             return
-        if new.allocation_id and _shared_claims(new) and not self._view.claims.has_lapsed(new):
+        if new.allocation_id and shared_claims(new) and not self._view.claims.has_lapsed(new):
             self._sharers.setdefault(new.allocation_id, new)
         before = old.charge.resources[GPU] if old and old.allocation_id else 0
         if new.charge.resources[GPU] > before:
             self._grown.add(key)
 
     def _on_allocation(self, allocation: Allocation) -> None:
-        if self._view.allocations.get(allocation.id) is None:
-            self._short_draws.forget(allocation.id)
-            self._on_ended(allocation.id)
+        is_relevant = GPU in allocation.resources or allocation.id in self._sharers
+        if not is_relevant or self._view.allocations.get(allocation.id):
+            return
+        self._on_ended(allocation.id)
+        for pod in self.holders.unpaid:
+            if pod.namespace == allocation.agent_type or pod.node == allocation.node_id:
+                self._grown.add(pod.key)  # The allocation may have been in its way.
 
     def _on_ended(self, allocation_id: int) -> None:
-        if pod := self._sharers.pop(allocation_id, None):
-            if pod.charge.resources[GPU]:
-                self._lapsed_payers.append(pod)
+        pod = self._sharers.pop(allocation_id, None)
+        if pod and not self.holders.previous(pod):
+            self.holders.mark_paid(
+                pod
+            )  # Its allocation may have ended before the controller's start.
+        if claims := self.holders.mark_ended(allocation_id):
+            self._gaps[allocation_id] = claims
+            self._grown.update(each.key for each in self.holders.unpaid)
+        if pod:
             self._view.claims.mark_lapsed(pod)
 
     @property
     def _has_work(self) -> bool:
-        has_gap = self._is_starting or self._lapsed_payers
+        has_gap = self._is_starting or self._gaps
         return bool(has_gap or self._grown or self._must_read_sharers)
 
     async def catch_up(self) -> None:
@@ -124,15 +141,15 @@ class ClaimGrowth:
     async def paused(self) -> AsyncIterator[None]:
         """Catch up, and charge no further growth during the block."""
         async with self._lock:
-            if self._must_read_sharers or self._lapsed_payers:
+            if self._must_read_sharers or self._gaps:
                 await self._read_sharers()
-            while self._grown or self._lapsed_payers or self._is_starting:
+            while self._grown or self._gaps or self._is_starting:
                 await (self._charge_grown() if self._grown else self._close_gaps())
             yield
 
     async def _read_sharers(self) -> None:
         self._must_read_sharers = False  # One read serves all callers that already wait.
-        ids = list(self._sharers)
+        ids = list(self._sharers.keys() | self.holders.retained_ids)
         try:
             allocations = await self._view.allocations.read_many(ids)
         except Exception:
@@ -143,19 +160,20 @@ class ClaimGrowth:
                 self._on_ended(allocation_id)
 
     async def _close_gaps(self) -> None:
-        """Void the grants since the end of each payer whose claim another pod has taken over."""
+        """Void the grants since the end of each holder whose claim another pod has taken over."""
         view = self._view
-        payers = list(self._lapsed_payers)
+        gaps = dict(self._gaps)
         users = [*self._sharers.values(), *(view.pods.items[key] for key in self._joining)]
-        used = {claim for pod in users for claim in _shared_claims(pod)}
+        used = {claim for pod in users for claim in shared_claims(pod)}
         starts_ms = [0] if self._is_starting and self._sharers else []
-        for payer in payers:
-            if used & _shared_claims(payer):
-                ended = await view.allocations.look_up(payer.allocation_id)
+        for allocation_id, claims in gaps.items():
+            if used & claims:
+                ended = await view.allocations.look_up(allocation_id)
                 starts_ms.append(ended.ended_ms)
         if starts_ms:
             await self._void_since(min(starts_ms))
-        del self._lapsed_payers[: len(payers)]
+        for allocation_id in gaps:
+            del self._gaps[allocation_id]
         self._is_starting = False
 
     async def _void_since(self, start_ms: int) -> None:
@@ -180,27 +198,69 @@ class ClaimGrowth:
             raise
 
     async def _charge(self, key: str) -> None:
+        """Give a pod's allocation the GPUs that it lacks, or else leave those with their holder."""
         view = self._view
+        self.holders.remove_dependent(key)
         pod = view.pods.items.get(key)
-        if pod is None or view.pins_pods:
+        if pod is None or pod.has_succeeded:
             return
         pod = replace(pod, allocation_id=pod.allocation_id or self._joining.get(key, 0))
-        with suppress(Forbidden, InvalidRequest, Rejected):  # The supervisor retries, and reports.
-            # The cache may not show yet that the allocation has just shrunk.
-            allocation = await view.allocations.look_up(pod.allocation_id)
-            is_short = allocation.resources.get(GPU, 0) < pod.resources.get(GPU, 0)
-            if not (is_short and pod.owns(allocation)):
-                return
+        # The cache may not show yet that the allocation has just shrunk.
+        allocation = await view.allocations.look_up(pod.allocation_id)
+        if not pod.owns(allocation) or allocation.state == Allocation.STATE_ENDED:
+            return
+        missing = pod.resources.get(GPU, 0) - allocation.resources.get(GPU, 0)
+        if missing <= 0:
+            self.holders.mark_paid(pod)
+            return
+        self.holders.discover(pod)
+        is_enlarged = await self._enlarge(pod, allocation)
+        await self._read_previous_holders(pod)  # One may have ended during the takeover.
+        if is_enlarged:
+            self.holders.mark_paid(pod)
+        elif shared_claims(pod):  # The supervisor retries any other growth, and reports it.
+            self.holders.add_dependent(pod, missing)
+
+    async def _enlarge(self, pod: Pod, allocation: Allocation) -> bool:
+        """Charge an allocation for its pod's GPUs, and return whether raftalloc accepted that."""
+        view = self._view
+        try:
             if pod.node:
                 await self._update_node(pod.node)  # The GPUs may have been subtracted from it.
-            if allocation.reservation_id:
-                self._short_draws.add(pod)
-            else:
+            if await self._may_exceed_quota(pod, allocation):
                 await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
+            else:
+                await resize(view, allocation, {**allocation.resources, GPU: pod.resources[GPU]})
+        except (Forbidden, InvalidRequest, Rejected):
+            return False
+        return True
 
+    async def _may_exceed_quota(self, pod: Pod, allocation: Allocation) -> bool:
+        """Return whether the quota that a growth takes is given back by the previous holders or void grants.
 
-def _shared_claims(pod: Pod) -> set[str]:
-    """Return the keys of a pod's named claims, unless it claims no GPU."""
-    if not (pod.charge.resources[GPU] or pod.charge.relies_on_payer):
-        return set()
-    return {reference.claim for reference in pod.claims if not reference.template}
+        A reservation keeps its quota when a draw ends, and no grant is void once its gap is closed.
+        """
+        holders = await self._read_previous_holders(pod)
+        if self._view.pins_pods or any(each.reservation_id for each in (allocation, *holders)):
+            return False
+        return all(
+            each.state != Allocation.STATE_ENDED or each.id in self._gaps for each in holders
+        )
+
+    async def _read_previous_holders(self, pod: Pod) -> list[Allocation]:
+        allocations = []
+        for holder in self.holders.previous(pod):
+            allocation = await self._view.allocations.look_up(holder.allocation_id)
+            if allocation.state == Allocation.STATE_ENDED or not allocation.id:
+                self._on_ended(holder.allocation_id)
+            allocations.append(allocation)
+        return allocations
+
+    async def trim(self, allocation: Allocation) -> None:
+        """Shrink a holder whose pod has ended to the GPUs that it retains."""
+        # A draw must keep some of a reserved kind, so no kind of the node is dropped.
+        amounts = {kind: 1 for kind in allocation.resources if not is_provided(kind)}
+        amounts[GPU] = self.holders.retained_gpus(allocation)
+        if amounts[GPU] and amounts != dict(allocation.resources):
+            with suppress(Forbidden, InvalidRequest, Rejected):  # It then keeps its size.
+                await resize(self._view, allocation, amounts)

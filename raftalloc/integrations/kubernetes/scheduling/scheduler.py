@@ -7,9 +7,9 @@ reconciled whenever one of its pods or allocations changes:
     gated pod, pending request     explain the wait
     gated pod, live allocation     ungate the pod
     ungated pod                    let `supervisor` move, resize or evict
-    allocation without a pod       release it
+    allocation without a pod       release it, unless it holds a claim that other pods still use
 
-An allocation or pending request that no pod owns is *spare*.
+An allocation or pending request that no pod owns is *spare*, unless it holds such a claim.
 
 Four rules make this safe after a crash, with stale caches and beside another instance:
 
@@ -81,6 +81,7 @@ class PodScheduler:
             requeuer,
             preemptors=PreemptorReview(view, self._members),
             update_node=discovery.reconcile,
+            reconcile=self._queue.add,
         )
         self._requester = Requester(
             view,
@@ -124,7 +125,9 @@ class PodScheduler:
             pods[0], allocations
         ):
             return
-        spare = _find_spare(allocations, owners)
+        unowned = _find_unowned(allocations, owners)
+        retained = list(filter(self._is_retained, unowned))
+        spare = [each for each in unowned if not self._is_retained(each)]
         try:
             if is_group:
                 await self._groups.serve(agent, pods, allocations, spare)
@@ -133,10 +136,16 @@ class PodScheduler:
         finally:
             # A failed request must not hold up evictions and moves.
             await self._supervise(agent, pods, allocations, owners)
+        await for_each(retained, self._supervisor.claim_growth.trim)
         # A Job without pods still waits through its template, so keep its backoff and wait reports.
         expects_job_pods = self._view.jobs.of(agent) and all(pod.is_deleting for pod in pods)
         if not expects_job_pods and not any(pod.gated for pod in pods):
             self._requester.forget(agent)
+
+    def _is_retained(self, allocation: Allocation) -> bool:
+        """Return whether an allocation outlives its pod, to hold the GPUs of a shared claim."""
+        is_live = allocation.state == Allocation.STATE_LIVE
+        return is_live and allocation.id in self._view.allocations.retained
 
     async def _serve_single(
         self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]
@@ -227,10 +236,10 @@ def _find_owners(pods: Sequence[Pod], allocations: Sequence[Allocation]) -> dict
     }
 
 
-def _find_spare(allocations: Sequence[Allocation], owners: Mapping[int, Pod]) -> list[Allocation]:
+def _find_unowned(allocations: Sequence[Allocation], owners: Mapping[int, Pod]) -> list[Allocation]:
     """Return the allocations and pending requests that no pod owns.
 
-    The replacement of a migrating allocation is not spare until the original has ended.
+    The replacement of a migrating allocation is left out until the original has ended.
     """
     ids = {allocation.id for allocation in allocations}
     return [

@@ -9,6 +9,8 @@ the kubelet has not applied yet is charged if possible, but never causes an evic
     The pod is unschedulable               free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend a Job that needs it
+    Its shared claim has lost its holder,
+    and cannot be charged to it            evict the pod
     The allocation is unknown              charge the pod again
     The pod does not finish terminating    stop charging it
 
@@ -21,7 +23,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
@@ -37,7 +38,11 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
-from raftalloc.integrations.kubernetes.placement.node_assignments import has_surplus_gpus, rebind
+from raftalloc.integrations.kubernetes.placement.node_assignments import (
+    has_surplus_gpus,
+    rebind,
+    resize,
+)
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
@@ -83,7 +88,7 @@ class Supervisor:
     """Moves and resizes allocations, and evicts pods.
 
     Each check returns the seconds until it should run again, or None if only a change needs another.
-    `update_node` registers a node's current capacity.
+    `update_node` registers a node's current capacity, and `reconcile` queues an agent.
     """
 
     def __init__(
@@ -95,6 +100,7 @@ class Supervisor:
         *,
         preemptors: PreemptorReview,
         update_node: Callable[[str], Awaitable[None]],
+        reconcile: Callable[[str], None],
     ) -> None:
         self._view = view
         self._recorder = recorder
@@ -104,7 +110,7 @@ class Supervisor:
         self._preemptors = preemptors
         self._update_node = update_node
         self.recharger = Recharger(view, recorder, update_node)
-        self.claim_growth = ClaimGrowth(view, update_node)
+        self.claim_growth = ClaimGrowth(view, update_node, reconcile)
         self._unbound_since: dict[str, float] = {}
         """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
@@ -141,7 +147,22 @@ class Supervisor:
                 return CATCH_UP_SECONDS
             if self.claim_growth.is_behind:
                 return CATCH_UP_SECONDS
-            return await self._check(pod, current)
+            holders = self.claim_growth.holders
+            lost_at = holders.lost_at(pod)
+            if lost_at is not None and not pod.is_deleting:
+                return await self._evict_unpaid(pod, lost_at)
+            return await self._check(holders.as_charged(pod, current), current)
+
+    async def _evict_unpaid(self, pod: Pod, lost_at: float) -> float | None:
+        """Evict a pod whose shared claim has no holder, once void grants have had time to end."""
+        remaining = lost_at + REJECTION_SECONDS - monotonic()
+        if remaining > 0:
+            return remaining
+        message = (
+            "The allocation that held the GPUs of a shared claim has ended, "
+            f"and allocation {pod.allocation_id} cannot take them over"
+        )
+        return await self._evict(pod, "Evicted", message)
 
     async def _check(self, pod: Pod, allocation: Allocation) -> float | None:
         if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.
@@ -166,7 +187,8 @@ class Supervisor:
             self._view.pods.refresh([pod.key])
             if pod.claims and self.claim_growth.is_behind:
                 return CATCH_UP_SECONDS  # Another pod must take over a shared claim first.
-            await self._stop_charging(pod, allocation)
+            if not self.claim_growth.holders.retained_gpus(allocation):
+                await self._stop_charging(pod, allocation)
             return None
         delays: list[float | None] = [max(deletion.charged_until - unix_time(), CATCH_UP_SECONDS)]
         if deletion.is_preemption:
@@ -370,14 +392,8 @@ class Supervisor:
             if pod.claims and has_surplus_gpus(pod, allocation):
                 await rebind(self._view, allocation, UNPLACED, pod.node_resources)
             return None
-        request = allocator_pb2.ResizeRequest(
-            allocation_id=allocation.id,
-            fencing_token=allocation.fencing_token,
-            agent_id=allocation.agent_id,
-            resources=wanted,
-        )
         try:
-            await self._view.client.allocator.resize(request)
+            await resize(self._view, allocation, wanted)
         except (InvalidRequest, Rejected) as error:
             # raftalloc cannot stop a resize of containers, so charge it despite the rejection.
             has_resized_containers = granted != provider_amounts | pod.node_resources

@@ -1,0 +1,159 @@
+"""Record which allocation holds the GPUs of each shared claim.
+
+That *holder* is normally the allocation of the claim's payer (see `caches.claims`). When the payer changes,
+the old holder keeps the GPUs until the new payer's allocation has them, even after its own pod has ended.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.quantities import GPU
+from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.pods import Pod
+
+
+@dataclass(slots=True)
+class Holder:
+    """An allocation that holds the GPUs of a shared claim, or was the last to hold them.
+
+    Attributes:
+        ended_at: The event loop time at which its end was noticed, or None.
+    """
+
+    allocation_id: int
+    ended_at: float | None = None
+
+
+class ClaimHolders:
+    """Tracks the holders, and the payers that depend on the allocation of another pod.
+
+    `reconcile` is called with each agent for which such a dependency may have changed.
+    """
+
+    def __init__(self, view: View, reconcile: Callable[[str], None]) -> None:
+        self._view = view
+        self._reconcile = reconcile
+        self._by_claim: dict[str, Holder] = {}
+        self._dependents: dict[str, tuple[Pod, int]] = {}
+        """Each payer whose takeover was refused, and the GPUs that its allocation lacks, by key."""
+
+    @property
+    def retained_ids(self) -> set[int]:
+        """The IDs of the live allocations that must keep GPUs for the pod of another."""
+        holders = (holder for pod, _ in self._dependents.values() for holder in self.previous(pod))
+        return {holder.allocation_id for holder in holders if holder.ended_at is None}
+
+    @property
+    def unpaid(self) -> list[Pod]:
+        """The payers whose takeover was refused, and whose GPUs no allocation holds."""
+        pods = (pod for pod, _ in self._dependents.values())
+        return [pod for pod in pods if not self.previous(pod) or self.lost_at(pod) is not None]
+
+    def previous(self, pod: Pod) -> list[Holder]:
+        """Return the holders from which a payer has yet to take its claims over."""
+        holders = filter(None, map(self._by_claim.get, shared_claims(pod)))
+        return [holder for holder in holders if holder.allocation_id != pod.allocation_id]
+
+    def lost_at(self, pod: Pod) -> float | None:
+        """Return when a holder on which a pod depends was found to have ended, or None."""
+        holders = self.previous(pod) if pod.key in self._dependents else []
+        return min((each.ended_at for each in holders if each.ended_at is not None), default=None)
+
+    def retained_gpus(self, allocation: Allocation) -> int:
+        """Return the GPUs that an allocation must keep for the pods of others."""
+        needed = sum(
+            missing
+            for pod, missing in self._dependents.values()
+            if any(holder.allocation_id == allocation.id for holder in self.previous(pod))
+        )
+        return min(needed, allocation.resources.get(GPU, 0))
+
+    def as_charged(self, pod: Pod, allocation: Allocation) -> Pod:
+        """Return a pod with the GPUs that its allocation should have while a takeover is refused."""
+        is_dependent = pod.key in self._dependents and self.previous(pod)
+        if not (is_dependent or self.retained_gpus(allocation)):
+            return pod
+        resources = {kind: amount for kind, amount in pod.resources.items() if kind != GPU}
+        if GPU in allocation.resources:
+            resources[GPU] = allocation.resources[GPU]
+        return replace(pod, resources=resources)
+
+    def mark_paid(self, pod: Pod) -> None:
+        """Note that a pod's allocation has the GPUs of the claims for which it is the payer."""
+        for claim in self._paid_claims(pod):
+            self._by_claim[claim] = Holder(pod.allocation_id)
+
+    def mark_ended(self, allocation_id: int) -> set[str]:
+        """Note the end of an allocation, and return the claims that it held until then."""
+        claims = set()
+        for claim, holder in self._by_claim.items():
+            if holder.allocation_id == allocation_id and holder.ended_at is None:
+                holder.ended_at = monotonic()
+                claims.add(claim)
+        return claims
+
+    def add_dependent(self, pod: Pod, missing: int) -> None:
+        """Note that a takeover was refused. The pod's allocation lacks `missing` GPUs."""
+        self._dependents[pod.key] = (pod, missing)
+        self._on_dependency_change(pod)
+
+    def remove_dependent(self, key: str) -> bool:
+        """Forget a refused takeover, and return whether there was one."""
+        if key not in self._dependents:
+            return False
+        pod, _ = self._dependents.pop(key)
+        self._on_dependency_change(pod)
+        return True
+
+    def forget_unmanaged(self, pod: Pod) -> None:
+        """Drop the holders of a pod's claims that have no user left, or a payer without the gate."""
+        for claim in (reference.claim for reference in pod.claims):
+            if not self._view.claims.has_managed_payer(claim):
+                self._by_claim.pop(claim, None)
+
+    def discover(self, pod: Pod) -> None:
+        """Find the holders of a payer's claims after a restart: allocations with GPUs to spare on its node."""
+        unknown = [claim for claim in self._paid_claims(pod) if claim not in self._by_claim]
+        nearby = self._view.allocations.on(pod.node) if unknown and pod.node else []
+        candidates = [each.id for each in nearby if self._may_hold(each, pod)]
+        for claim in unknown if candidates else ():
+            known_ids = {holder.allocation_id for holder in self._by_claim.values()}
+            self._by_claim[claim] = Holder(min(candidates, key=known_ids.__contains__))
+
+    def _may_hold(self, allocation: Allocation, payer: Pod) -> bool:
+        is_live = allocation.state == Allocation.STATE_LIVE
+        if not (
+            is_live and GPU in allocation.resources and allocation.agent_type == payer.namespace
+        ):
+            return False
+        for pod in self._view.pods.items.values():
+            if pod.owns(allocation) and not pod.has_succeeded:
+                return allocation.resources[GPU] > pod.resources.get(GPU, 0)
+            if pod.gated and pod.agent == allocation.agent_id:
+                return False  # The pod is about to start with it.
+        return True
+
+    def _paid_claims(self, pod: Pod) -> list[str]:
+        claims = self._view.claims
+        return [claim for claim in sorted(shared_claims(pod)) if claims.is_payer(pod, claim)]
+
+    def _on_dependency_change(self, pod: Pod) -> None:
+        self._view.allocations.retained = self.retained_ids
+        allocation_ids = [pod.allocation_id, *(each.allocation_id for each in self.previous(pod))]
+        for allocation in filter(None, map(self._view.allocations.get, allocation_ids)):
+            self._reconcile(allocation.agent_id)
+
+
+def shared_claims(pod: Pod) -> set[str]:
+    """Return the keys of a pod's named claims, unless it claims no GPU."""
+    if not (pod.charge.resources[GPU] or pod.charge.relies_on_payer):
+        return set()
+    return {reference.claim for reference in pod.claims if not reference.template}
