@@ -57,6 +57,9 @@ async def measure(context: Context) -> None:
             directory = context.directory / f"{NAME}-{case}-{run}"
             if case in OUTAGES:
                 results = await outages.measure(directory, load, halves_core=case == "slow_herd")
+                # The margins belong together, which the summary of all runs would hide.
+                margins = (f"{name} {value:g}" for name, (value, _) in results.items())
+                context.log(f"{case}: {', '.join(margins)}")
             else:
                 seconds = QUICK_SECONDS if context.quick else SECONDS
                 results = await steady.measure(directory, load, seconds)
