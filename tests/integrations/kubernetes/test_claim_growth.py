@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
@@ -90,3 +91,23 @@ def test_grants_since_the_end_of_a_payer_are_void_before_the_watch_reports_it(vi
         assert list(map(growth.is_valid, grants)) == [True, False, True]
 
     run(scenario())
+
+
+def test_pod_that_leaves_during_a_refused_takeover_retains_no_allocation(view, run):
+    def refuse(_request):
+        view.pods.store("team/successor", None)
+        raise InvalidRequest("resources", "refused")
+
+    growth = ClaimGrowth(view, AsyncMock(), Mock())
+    growth.holders.mark_paid(view.pods.items["team/payer"])
+    add_sharer(view, "successor", {ALLOCATION_ANNOTATION: "2"}, nodeName="node")
+    add_sharer(view, "third", {ALLOCATION_ANNOTATION: "3"}, nodeName="node")
+    grant = Allocation(id=2, agent_id=view.pods.items["team/successor"].agent)
+    view.client.allocator.get.return_value.allocation = grant
+    view.client.allocator.get_many.side_effect = lambda ids: [grant] * len(ids)
+    view.client.allocator.rebind.side_effect = refuse
+    view.allocations.read = AsyncMock(return_value=[])
+    view.pods.store("team/payer", None)
+    run(growth.catch_up())
+    assert view.client.allocator.rebind.called
+    assert not view.allocations.retained

@@ -266,3 +266,30 @@ def test_job_starts_while_its_last_run_holds_the_gpu_of_a_shared_claim(site, gpu
     site.set_phase(first, "Succeeded")
     eventually(lambda: site.placed().keys() - {first, "b"})
     gpus.await_charge(1)
+
+
+@pytest.mark.heavy
+def test_holder_is_released_when_the_last_pod_is_stuck_terminating(site, gpus):
+    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
+    site.remove("a")
+    await_retention(site, "a")
+    site.plane.delete(f"{site.path}/pods/b", gracePeriodSeconds=1)
+    site.await_node("other")
+
+
+def combine(*specs):
+    claims = (spec["resourceClaims"][0] for spec in specs)
+    return {"resourceClaims": [each | {"name": f"gpu-{n}"} for n, each in enumerate(claims)]}
+
+
+@pytest.mark.heavy
+def test_holder_keeps_only_its_own_claim_for_a_pod_that_shares_two(site, gpus):
+    gpus.add_node("A100", "A100", "A100")
+    gpus.limit(3)
+    first, second = (gpus.add_claim(name, request()) for name in ("first", "second"))
+    start(site, "a", **combine(first, ONE))
+    start(site, "b", **second)
+    start_from_a_reservation(site, gpus, "c", **combine(first, second))
+    site.remove("a")
+    await_retention(site, "a")
+    gpus.await_charge(2)

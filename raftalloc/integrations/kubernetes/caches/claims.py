@@ -12,6 +12,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.caches.devices import RESOURCE_API, Devices
@@ -109,6 +110,11 @@ class Claims:
 
     def has_managed_payer(self, claim: str) -> bool:
         return claim in self._payers and self._payers[claim].is_managed
+
+    def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
+        """Return a pod's charge for the GPUs of some of its claims."""
+        references = (each for each in pod.claims if each.claim in claims)
+        return sum(self._measure(pod, each, ()).resources[GPU] for each in references)
 
     async def run(self) -> None:
         caches = (self.devices.classes, self.devices.slices, self._templates, self._claims)

@@ -125,6 +125,7 @@ class ClaimGrowth:
             self._grown.update(each.key for each in self.holders.unpaid)
         if pod:
             self._view.claims.mark_lapsed(pod)
+            self._grown.add(pod.key)  # No holder may go on keeping GPUs for it.
 
     @property
     def _has_work(self) -> bool:
@@ -201,10 +202,10 @@ class ClaimGrowth:
         """Give a pod's allocation the GPUs that it lacks, or else leave those with their holder."""
         view = self._view
         self.holders.remove_dependent(key)
-        pod = view.pods.items.get(key)
-        if pod is None or pod.has_succeeded:
+        cached = view.pods.items.get(key)
+        if cached is None or cached.has_succeeded:
             return
-        pod = replace(pod, allocation_id=pod.allocation_id or self._joining.get(key, 0))
+        pod = replace(cached, allocation_id=cached.allocation_id or self._joining.get(key, 0))
         # The cache may not show yet that the allocation has just shrunk.
         allocation = await view.allocations.look_up(pod.allocation_id)
         if not pod.owns(allocation) or allocation.state == Allocation.STATE_ENDED:
@@ -220,6 +221,8 @@ class ClaimGrowth:
             self.holders.mark_paid(pod)
         elif shared_claims(pod):  # The supervisor retries any other growth, and reports it.
             self.holders.add_dependent(pod, missing)
+            if view.pods.items.get(key) != cached:  # It changed or left during the takeover.
+                self._grown.add(key)
 
     async def _enlarge(self, pod: Pod, allocation: Allocation) -> bool:
         """Charge an allocation for its pod's GPUs, and return whether raftalloc accepted that."""

@@ -26,10 +26,12 @@ class Holder:
 
     Attributes:
         ended_at: The event loop time at which its end was noticed, or None.
+        is_discovered: Whether it was found after a restart, so that it may hold another claim instead.
     """
 
     allocation_id: int
     ended_at: float | None = None
+    is_discovered: bool = False
 
 
 class ClaimHolders:
@@ -69,12 +71,20 @@ class ClaimHolders:
 
     def retained_gpus(self, allocation: Allocation) -> int:
         """Return the GPUs that an allocation must keep for the pods of others."""
-        needed = sum(
-            missing
-            for pod, missing in self._dependents.values()
-            if any(holder.allocation_id == allocation.id for holder in self.previous(pod))
-        )
+        needed = 0
+        for pod, missing in self._dependents.values():
+            claims = self._claims_held_for(pod, allocation)
+            if any(self._by_claim[claim].is_discovered for claim in claims):
+                needed += missing
+            else:
+                needed += min(missing, self._view.claims.count_gpus(pod, claims))
         return min(needed, allocation.resources.get(GPU, 0))
+
+    def _claims_held_for(self, pod: Pod, allocation: Allocation) -> set[str]:
+        if pod.allocation_id == allocation.id:
+            return set()
+        known = shared_claims(pod) & self._by_claim.keys()
+        return {claim for claim in known if self._by_claim[claim].allocation_id == allocation.id}
 
     def as_charged(self, pod: Pod, allocation: Allocation) -> Pod:
         """Return a pod with the GPUs that its allocation should have while a takeover is refused."""
@@ -126,7 +136,8 @@ class ClaimHolders:
         candidates = [each.id for each in nearby if self._may_hold(each, pod)]
         for claim in unknown if candidates else ():
             known_ids = {holder.allocation_id for holder in self._by_claim.values()}
-            self._by_claim[claim] = Holder(min(candidates, key=known_ids.__contains__))
+            allocation_id = min(candidates, key=known_ids.__contains__)
+            self._by_claim[claim] = Holder(allocation_id, is_discovered=True)
 
     def _may_hold(self, allocation: Allocation, payer: Pod) -> bool:
         is_live = allocation.state == Allocation.STATE_LIVE
