@@ -44,14 +44,14 @@ class KeepAlive:
         allocation: types_pb2.Allocation,
         *,
         on_renewal: Callable[[types_pb2.Allocation, float], None],
-        on_loss: Callable[[RaftallocError], None],
+        on_loss: Callable[[RaftallocError, float], None],
         on_unconfirmed: Callable[[], None] = lambda: None,
         leased_at: float | None = None,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
         `on_renewal` receives each result, and the loop time at which its renewal was sent.
-        `on_loss` is called once if the lease is lost.
+        `on_loss` is called once if the lease is lost, with the loop time until which it was confirmed.
         `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         `leased_at` is the loop time at which the lease began, and defaults to now.
         """
@@ -94,7 +94,7 @@ class KeepAlive:
         allocation: types_pb2.Allocation,
         granted_at: float,
         on_renewal: Callable[[types_pb2.Allocation, float], None],
-        on_loss: Callable[[RaftallocError], None],
+        on_loss: Callable[[RaftallocError, float], None],
         on_unconfirmed: Callable[[], None],
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
@@ -103,7 +103,8 @@ class KeepAlive:
         request = build_renew_request(allocation)
         loop = asyncio.get_running_loop()
         sent_at = granted_at
-        expiry = loop.call_at(granted_at + ttl_s, on_unconfirmed)
+        expires_at = granted_at + ttl_s
+        expiry = loop.call_at(expires_at, on_unconfirmed)
         try:
             while True:
                 await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
@@ -113,14 +114,15 @@ class KeepAlive:
                 except RaftallocError as error:
                     if not _is_transient(error):
                         _log.warning("allocation %d is lost: %s", allocation.id, error)
-                        on_loss(error)
+                        on_loss(error, expires_at)
                         return
                     _log.warning(
                         "could not renew allocation %d, will retry: %s", allocation.id, error
                     )
                 else:
                     expiry.cancel()
-                    expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
+                    expires_at = sent_at + ttl_s
+                    expiry = loop.call_at(expires_at, on_unconfirmed)
                     on_renewal(response.allocation, sent_at)
         finally:
             expiry.cancel()

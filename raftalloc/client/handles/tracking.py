@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
@@ -155,7 +156,7 @@ class AllocationTracker:
             self.message,
             on_renewal=self._on_renewal,
             on_unconfirmed=lambda: self._on_unconfirmed(allocation_id),
-            on_loss=lambda error: self._on_renewal_failure(allocation_id, error),
+            on_loss=partial(self._on_renewal_failure, allocation_id),
             leased_at=leased_at,
         )
 
@@ -318,13 +319,14 @@ class AllocationTracker:
         self._warnings[allocation_id] = error
         self._on_update()
 
-    def _on_renewal_failure(self, allocation_id: int, error: RaftallocError) -> None:
+    def _on_renewal_failure(
+        self, allocation_id: int, error: RaftallocError, expires_at: float
+    ) -> None:
         if self.previous is not None and allocation_id == self.previous.id:
             self.previous = None
         elif allocation_id == self.message.id and not self._release_requested:
             confirming = self._spawn(self._confirm_loss(allocation_id, error))
             # The renewal's own timer has stopped, and the lookup may outlast the lease.
-            expires_at = self._replacement_leased_at + self.message.lease_ttl_ms / 1000
             expiry = confirming.get_loop().call_at(expires_at, self._on_unconfirmed, allocation_id)
             confirming.add_done_callback(lambda _: expiry.cancel())
 

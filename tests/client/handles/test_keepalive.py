@@ -45,7 +45,7 @@ class Holder:
     def renewed(self, message: types_pb2.Allocation, _sent_at: float) -> None:
         self.renewals.put_nowait(message)
 
-    def lost(self, error: RaftallocError) -> None:
+    def lost(self, error: RaftallocError, _expires_at: float) -> None:
         self.losses.put_nowait(error)
 
     async def until_renewed(self, count: int) -> None:
@@ -106,7 +106,7 @@ def test_allocation_without_a_lease_is_not_renewed(run: Run) -> None:
     async def scenario() -> None:
         keep_alive = KeepAlive(FakeCluster().renew)
         unleased = types_pb2.Allocation(id=3)
-        keep_alive.start(unleased, on_renewal=lambda *_: None, on_loss=lambda _: None)
+        keep_alive.start(unleased, on_renewal=lambda *_: None, on_loss=lambda *_: None)
         assert not keep_alive.allocation_ids
 
     run(scenario())

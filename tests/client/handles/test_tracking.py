@@ -10,7 +10,7 @@ from raftalloc.api.v1.allocator_pb2 import GetResponse, RenewResponse
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.tracking import AllocationTracker
-from raftalloc.errors import Rejected
+from raftalloc.errors import Rejected, Unavailable
 from tools.simulation.loop import new_loop
 
 ORIGINAL = Allocation(id=1, state=Allocation.STATE_LIVE, lease_ttl_ms=6000)
@@ -111,3 +111,33 @@ class EndedReplacement(Migration):
 @pytest.mark.parametrize(("seconds", "is_warned"), [(7.9, False), (8.1, True)])
 def test_warning_does_not_wait_for_the_lookup_after_a_rejected_renewal(seconds, is_warned):
     assert bool(EndedReplacement(answered=(1, 0)).track(seconds).unconfirmed) == is_warned
+
+
+class LateAdoption(Migration):
+    """Lookups fail for 21 s. The original then ends as migrated, and each lookup takes a second."""
+
+    def __init__(self):
+        super().__init__(answered=(math.inf, math.inf), has_deadline=False)
+        self.renewals = 0
+
+    @property
+    def has_ended(self):
+        return self.renewals > 10
+
+    async def renew(self, request, timeout):
+        self.renewals += 1
+        if self.has_ended and request.allocation_id == ORIGINAL.id:
+            raise Rejected("ALREADY_ENDED", "allocation 1 has already ended")
+        return await super().renew(request, timeout)
+
+    async def get(self, request):
+        if not self.has_ended:
+            raise Unavailable("no leader")
+        await asyncio.sleep(1)
+        ended = Allocation(id=ORIGINAL.id, end_reason="MIGRATED", replacement_id=REPLACEMENT.id)
+        return GetResponse(allocation=ended if request.id == ORIGINAL.id else REPLACEMENT)
+
+
+def test_original_that_ends_within_its_lease_raises_no_warning(caplog):
+    LateAdoption().track(30)
+    assert "the lease of allocation 1 has not been confirmed" not in caplog.text

@@ -114,7 +114,7 @@ async def probe(client: Client, seconds: float) -> dict[str, Any]:
     leases = [response.granted.allocations[0] for response in responses]
     keep_alive = KeepAlive(lambda renewal, timeout: allocator.renew(renewal, timeout=timeout))
     for lease in leases:
-        keep_alive.start(lease, on_renewal=lambda *_: None, on_loss=lambda _: None)
+        keep_alive.start(lease, on_renewal=lambda *_: None, on_loss=lambda *_: None)
 
     async def time_request(due: float) -> float:
         await asyncio.sleep(due - time.perf_counter())
