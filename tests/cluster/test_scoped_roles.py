@@ -213,6 +213,20 @@ def test_applied_quota_file_has_no_diff(admin):
     lead.cli("quota delete filed")
 
 
+def test_exported_quotas_apply_under_a_parent_that_the_caller_cannot_see(admin, tmp_path):
+    lead = admin.bound("quota-admin", "quota")
+    exported = lead.cli("export config")
+    (tmp_path / "exported.yaml").write_text(exported)
+    assert "no changes" in lead.cli("diff exported.yaml")
+    lead.cli("apply exported.yaml --yes")
+    assert lead.cli("export config") == exported
+
+
+def test_quota_file_cannot_raise_the_callers_own_quota(admin, tmp_path):
+    (tmp_path / "raised.yaml").write_text("quotas: {risk: {parent: org, nominal: {cpu: 9}}}")
+    admin.bound("quota-admin", "quota").cli("! apply raised.yaml --yes")
+
+
 def test_scoped_administrator_applies_and_exports_its_set_up(admin, tmp_path):
     lead, path = admin.bound("admin", "quota"), tmp_path / "setup.yaml"
     path.write_text(SET_UP_FILE)

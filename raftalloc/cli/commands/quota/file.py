@@ -48,7 +48,22 @@ def check_references(file: QuotaFile, current: QuotasByName) -> None:
     """Raise ConfigError if a parent will not exist after the change, or forms a cycle."""
     deleted = set(file.deleted)
     parents = {name: quota.parent for name, quota in current.items() if name not in deleted}
-    check_parents(file.sections, parents)
+    check_parents(file.sections, dict.fromkeys(_unseen_parents(current), "") | parents)
+
+
+def without_unchanged_scope(
+    request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName, changed: set[str]
+) -> quotas_pb2.ApplyQuotasRequest:
+    """Leave out a scoped caller's own quota unless it has `changed`, since only those below it are writable."""
+    unseen = _unseen_parents(current)
+    omitted = {name for name, quota in current.items() if quota.parent in unseen} - changed
+    nodes = [quota for quota in request.nodes if quota.name not in omitted]
+    return quotas_pb2.ApplyQuotasRequest(nodes=nodes, deleted=request.deleted)
+
+
+def _unseen_parents(current: QuotasByName) -> set[str]:
+    """Return the parent of a scoped caller's own quota, which is hidden from that caller."""
+    return {quota.parent for quota in current.values()} - current.keys() - {""}
 
 
 def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) -> None:

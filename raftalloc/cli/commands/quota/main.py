@@ -12,7 +12,12 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
 from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets, warning_about_budgets
 from raftalloc.cli.commands.quota.call_rates import note_unpaced_rates
-from raftalloc.cli.commands.quota.file import build_request, check_references, pin_versions
+from raftalloc.cli.commands.quota.file import (
+    build_request,
+    check_references,
+    pin_versions,
+    without_unchanged_scope,
+)
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.default_agent import use_own_agent
@@ -264,7 +269,7 @@ def show_diff(connection: Connection, file: File) -> None:
 
 
 def diff_quota_file(connection: Connection, file: Path) -> None:
-    request, rows = _plan_file_change(connection, file)
+    request, rows, _ = _plan_file_change(connection, file)
     connection.show(request, lambda: _print_file_diff(file, request, rows))
 
 
@@ -283,15 +288,16 @@ def apply_file(
 
 
 def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
-    request, rows = _plan_file_change(connection, file)
-    if not (rows or (yes and request.nodes)):  # There is nothing to confirm.
+    request, rows, current = _plan_file_change(connection, file)
+    sent = without_unchanged_scope(request, current, changed={row[0] for row in rows})
+    if not (rows or (yes and sent.nodes)):  # There is nothing to confirm.
         empty = quotas_pb2.ApplyQuotasResponse()
         return connection.show(empty, lambda: _print_file_diff(file, request, rows))
     if not yes:
         output.print_table(_diff_table(rows), error=True)
         typer.confirm("Apply these changes?", err=True, abort=True)
     with warning_about_budgets(connection):
-        response = connection.call(lambda client: client.quotas.apply_quotas(request))
+        response = connection.call(lambda client: client.quotas.apply_quotas(sent))
     return connection.show(
         response,
         lambda: output.print_line(
@@ -302,8 +308,8 @@ def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
 
 def _plan_file_change(
     connection: Connection, file: Path
-) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows]:
-    """Return the file's request, pinned to the current quota versions, and its diff."""
+) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows, Mapping[str, quotas_pb2.QuotaUsage]]:
+    """Return the file's request, pinned to the current quota versions, its diff, and those quotas."""
     content = load_quota_file(file)
     request = build_request(content)  # Reports errors even if the cluster is unreachable.
     if content.skipped:
@@ -320,7 +326,7 @@ def _plan_file_change(
     pin_versions(request, by_name)
     _warn_about_kinds(connection, request.nodes)
     _warn(quotas.check_names_in_file([node.name for node in request.nodes]))
-    return request, list(diff_quotas(request, by_name))
+    return request, list(diff_quotas(request, by_name)), by_name
 
 
 def _print_file_diff(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: DiffRows) -> None:
