@@ -208,7 +208,7 @@ def import_prices(
         for note in imported.notes():
             output.print_line(note)
         if not effective_ms:
-            output.print_line(_ALL_TIME)
+            output.print_wrapped(_ALL_TIME)
 
     connection.show(connection.call(update), print_text)
 
@@ -325,7 +325,7 @@ def _show(
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
             output.print_table(output.table("", titles, cells, ("IMPORTED",)))
             if note:
-                output.print_line(note)
+                output.print_wrapped(note)
         elif not prices.token_rates:
             output.print_line("No prices are set.", note=_EXAMPLE)
         if hidden := len(prices.token_rates) - len(token_rates):
