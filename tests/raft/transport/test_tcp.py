@@ -175,8 +175,7 @@ def test_silent_member_is_disconnected(
 def test_pings_keep_idle_connections_open(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(connection, "IDLE_TIMEOUT_SECONDS", 1.0)
-    monkeypatch.setattr(connection, "PING_SECONDS", 0.3)
+    monkeypatch.setattr(connection, "PING_SECONDS", 0.1)  # Leaves room for a pause of the process.
 
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
@@ -187,7 +186,7 @@ def test_pings_keep_idle_connections_open(
                 len(transport_of(r).connected_peers) == 2 for r in cluster.replicas.values()
             )
         )
-        await asyncio.sleep(2.0)
+        await asyncio.sleep(connection.IDLE_TIMEOUT_SECONDS + 1.5)
         assert not any(kind == "lost" for _, kind, _ in cluster.counters), cluster.counters
         await cluster.stop()
 

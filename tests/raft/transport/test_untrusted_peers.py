@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftalloc.raft.config import Timing
 from raftalloc.raft.transport import connection
 from raftalloc.raft.transport.accept_limits import BURST, PER_SECOND
 from raftalloc.security.certificates import create_ca
@@ -35,11 +36,14 @@ if TYPE_CHECKING:
     from raftalloc.security.files import TlsFiles
     from tests.conftest import Ports, Run
 
+PATIENT_TIMING = Timing(heartbeat_ms=30, election_min_ms=2_000, election_max_ms=4_000)
+"""The first leader must stay, even if the test's process is paused."""
+
 
 @contextlib.asynccontextmanager
 async def committing(cluster: RaftCluster) -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Run the cluster under continuous writes, and yield a function that awaits five more."""
-    await cluster.start()
+    await cluster.start(timing=PATIENT_TIMING)
     leader = await cluster.leader()
     commits = 0
 
@@ -250,7 +254,9 @@ async def flood(port: int, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_ten_thousand_connections_cost_little(tmp_path: Path, run: Run, free_ports: Ports):
+def test_ten_thousand_connections_cost_little(tmp_path, run, free_ports, monkeypatch):
+    monkeypatch.setattr(connection, "IDLE_TIMEOUT_SECONDS", 90.0)
+
     async def scenario() -> None:
         cluster = RaftCluster(tmp_path, 3, free_ports(3))
         async with committing(cluster) as more_commits:

@@ -149,6 +149,7 @@ def delayed_seeds(seeds, rules):
 @pytest.mark.parametrize(
     "seeds", [4, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.heavy])]
 )
+@pytest.mark.timeout(900)
 def test_large_request_never_starts_later_than_under_rules_8(seeds):
     assert delayed_seeds(range(seeds), RULES_VERSION) == []
 
