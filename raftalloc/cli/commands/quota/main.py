@@ -308,7 +308,7 @@ def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
 
 def _plan_file_change(
     connection: Connection, file: Path
-) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows, Mapping[str, quotas_pb2.QuotaUsage]]:
+) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows, dict[str, quotas_pb2.QuotaUsage]]:
     """Return the file's request, pinned to the current quota versions, its diff, and those quotas."""
     content = load_quota_file(file)
     request = build_request(content)  # Reports errors even if the cluster is unreachable.
