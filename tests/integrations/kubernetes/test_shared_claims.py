@@ -293,3 +293,26 @@ def test_holder_keeps_only_its_own_claim_for_a_pod_that_shares_two(site, gpus):
     site.remove("a")
     await_retention(site, "a")
     gpus.await_charge(2)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("is_preempted", [False, True], ids=["terminated", "preempted"])
+def test_backlog_does_not_take_the_quota_of_a_holder_from_a_running_pod(site, gpus, is_preempted):
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", priorityClassName="test-low" if is_preempted else "", **shared)
+    start_from_a_reservation(site, gpus, "b", **shared, **URGENT)
+    site.remove("a")
+    await_retention(site, "a")
+    site.system.kill_controller()  # All three must wait before the holder ends.
+    for name in "xyz":
+        site.add_pod(name, **ONE)
+    site.system.start()
+    if not is_preempted:
+        site.await_event("z", "Queued")
+        terminate(site, "a")
+    expected = [("b", LIVE), *((name, WAITING) for name in "xyz")]
+    eventually(lambda: site.states() == expected or site.is_deleting("b"))
+    assert not site.is_deleting("b")
+    gpus.await_charge(1)

@@ -7,22 +7,23 @@ stay with their holder (see `claim_holders`).
 A duration or an operator can end a holder without the controller. That opens a *gap*, in which raftalloc
 can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with them, and
 raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
-If that takeover is refused, the pod uses GPUs without a grant, and the supervisor evicts it.
+If that takeover is refused even without them, the pod uses GPUs without a grant, and the supervisor evicts it.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
-from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
+from raftalloc.integrations.kubernetes.runtime.workqueue import for_each, monotonic
 from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
+
+RECLAIM_SECONDS: Final = 3.0
+"""The longest time for which a takeover holds up all agents, while it ends the grants in its way."""
+_REVOKED_MAX: Final = 10_000
 
 
 class ClaimGrowth:
@@ -56,6 +61,8 @@ class ClaimGrowth:
         self._gaps: dict[int, set[str]] = {}
         """The claims of each open gap, by the ID of the allocation whose end opened it."""
         self._void_ids: set[int] = set()
+        self._revoked_ids: deque[int] = deque(maxlen=_REVOKED_MAX)
+        """The latest void grants that were ended here. A reconciliation may still have a copy."""
         self._is_starting = True
         self._must_read_sharers = True
         self._lock = asyncio.Lock()
@@ -67,7 +74,7 @@ class ClaimGrowth:
         return bool(self._grown)
 
     def is_valid(self, grant: Allocation) -> bool:
-        return grant.id not in self._void_ids
+        return not (grant.id in self._void_ids or grant.id in self._revoked_ids)
 
     async def confirm(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Return whether pods may be ungated with their grants, even if the cache has yet to show a gap."""
@@ -111,7 +118,7 @@ class ClaimGrowth:
             return
         self._on_ended(allocation.id)
         for pod in self.holders.unpaid:
-            if pod.namespace == allocation.agent_type or pod.node == allocation.node_id:
+            if _competes(allocation, pod):
                 self._grown.add(pod.key)  # The allocation may have been in its way.
 
     def _on_ended(self, allocation_id: int) -> None:
@@ -172,22 +179,57 @@ class ClaimGrowth:
                 ended = await view.allocations.look_up(allocation_id)
                 starts_ms.append(ended.ended_ms)
         if starts_ms:
-            await self._void_since(min(starts_ms))
+            claims = used if self._is_starting else set().union(*gaps.values())
+            await self._reclaim(claims, min(starts_ms))
         for allocation_id in gaps:
             del self._gaps[allocation_id]
         self._is_starting = False
 
-    async def _void_since(self, start_ms: int) -> None:
-        grants = [each for each in await self._view.allocations.read() if each.fencing_token]
+    async def _reclaim(self, claims: set[str], start_ms: int) -> None:
+        """Void the grants of a gap, and end those that are in the way of a takeover of its claims.
+
+        The next pending request gets what a grant frees, so this repeats. No agent submits meanwhile.
+        """
+        deadline = monotonic() + RECLAIM_SECONDS
+        while True:
+            allocations = await self._view.allocations.read()
+            void = self._void_since(start_ms, allocations)
+            unpaid = [pod for pod in self.holders.unpaid if claims & shared_claims(pod)]
+            rivals = [each for each in void if any(_competes(each, pod) for pod in unpaid)]
+            if not rivals or monotonic() > deadline:
+                return
+            # A namespace's whole backlog would be granted its quota in turn, so cancel that at once.
+            namespaces = {pod.namespace for pod in unpaid} & {each.agent_type for each in rivals}
+            pending = [
+                each
+                for each in allocations
+                if each.state == Allocation.STATE_WAITING
+                if GPU in each.resources and each.agent_type in namespaces
+            ]
+            self._revoked_ids.extend(each.id for each in rivals)
+            await for_each(pending, self._end)
+            await for_each(rivals, self._end)
+            self._grown.update(pod.key for pod in unpaid)
+            await self._charge_grown()
+
+    async def _end(self, allocation: Allocation) -> None:
+        await self._view.allocations.end(allocation)
+
+    def _void_since(self, start_ms: int, allocations: Sequence[Allocation]) -> list[Allocation]:
+        """Record and return the void grants."""
+        grants = [each for each in allocations if each.fencing_token]
         # A gang with an ungated member was confirmed as a whole, and must not start in part.
         named = self._view.occupancy.pods_by_allocation
         started = {each.request_id for each in grants if each.id in named}
-        self._void_ids = {
-            each.id
+        void = [
+            each
             for each in grants
             if GPU in each.resources and each.request_id not in started
             if each.granted_ms >= start_ms or not self.is_valid(each)
-        }
+            if each.id not in self._view.allocations.retained
+        ]
+        self._void_ids = {each.id for each in void}
+        return void
 
     async def _charge_grown(self) -> None:
         keys = list(self._grown)
@@ -267,3 +309,8 @@ class ClaimGrowth:
         if amounts[GPU] and amounts != dict(allocation.resources):
             with suppress(Forbidden, InvalidRequest, Rejected):  # It then keeps its size.
                 await resize(self._view, allocation, amounts)
+
+
+def _competes(allocation: Allocation, pod: Pod) -> bool:
+    """Return whether an allocation uses the same quota or node as a pod."""
+    return allocation.agent_type == pod.namespace or allocation.node_id == pod.node
