@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import re
 import shlex
 import sys
 from contextlib import contextmanager
@@ -220,6 +221,14 @@ def test_exported_quotas_apply_under_a_parent_that_the_caller_cannot_see(admin, 
     assert "no changes" in lead.cli("diff exported.yaml")
     lead.cli("apply exported.yaml --yes")
     assert lead.cli("export config") == exported
+
+
+def test_quota_file_cannot_change_the_callers_grace_period_by_minutes(admin, tmp_path):
+    admin.cli("quota update risk --grace 25h")
+    lead = admin.bound("quota-admin", "quota")
+    edited = re.sub("grace_period: .*", "grace_period: 1530m", lead.cli("export config"))
+    (tmp_path / "edited.yaml").write_text(edited)
+    lead.cli("! apply edited.yaml --yes")
 
 
 def test_quota_file_cannot_raise_the_callers_own_quota(admin, tmp_path):

@@ -9,7 +9,7 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import format_adjustments
 from raftalloc.client.model.budgets import format_budget, format_budgets
 from raftalloc.core.model.quantities import format_quantity
-from raftalloc.values.times import format_duration
+from raftalloc.values.times import format_exact_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -92,7 +92,7 @@ def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
         case FieldType.COUNT | FieldType.BOOLEAN:
             text = str(value).lower()
         case FieldType.DURATION:
-            text = format_duration(value)
+            text = format_exact_duration(value)
         case FieldType.MULTIPLIER:
             text = f"{value / 1000:.15g}"
         case FieldType.PRIORITY:
