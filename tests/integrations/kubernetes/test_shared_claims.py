@@ -4,8 +4,8 @@ import pytest
 
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import queue_job, terminating
-from tests.integrations.kubernetes.site import LIVE, WAITING, cli
-from tools.support.kubernetes.devices import request
+from tests.integrations.kubernetes.site import LIVE, WAITING, Site, cli
+from tools.support.kubernetes.devices import request, template
 from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -316,3 +316,47 @@ def test_backlog_does_not_take_the_quota_of_a_holder_from_a_running_pod(site, gp
     eventually(lambda: site.states() == expected or site.is_deleting("b"))
     assert not site.is_deleting("b")
     gpus.await_charge(1)
+
+
+@pytest.mark.heavy
+def test_backlog_of_another_namespace_does_not_take_the_gpu_from_a_running_pod(site, gpus):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    start_from_a_reservation(site, gpus, "b", **shared)
+    site.remove("a")
+    await_retention(site, "a")
+    rival = Site(site.plane, site.system, site.plane.add_namespace(f"{site.namespace}-rival"))
+    rival.create(*template("$", "one", request()))
+    try:
+        for number in range(50):
+            rival.add_pod(f"pod-{number}", select={"site": site.namespace}, **ONE)
+        eventually(lambda: len(rival.allocations()) == 50)
+        terminate(site, "a")
+        eventually(lambda: gpus.charged() or site.is_deleting("b"))
+        assert not site.is_deleting("b")
+        eventually(lambda: [state for _, state in rival.states()] == [WAITING] * 50)
+    finally:
+        eventually(lambda: rival.remove(*rival.pods()) or not rival.allocations())
+
+
+@pytest.mark.heavy
+def test_pod_without_its_annotation_is_neither_a_holder_nor_in_the_way(site, gpus):
+    gpus.add_node("A100", "A100", "A100")
+    gpus.limit(2)
+    shared = gpus.add_claim("shared", request())
+    start(site, "edited", **ONE)
+    start(site, "a", **shared)
+    start_from_a_reservation(site, gpus, "b", **shared)
+    site.remove("a")
+    await_retention(site, "a")
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    site.system.kill_controller()
+    annotations = {"raftalloc.io/allocation-id": None}
+    site.plane.patch(f"{site.path}/pods/edited", {"metadata": {"annotations": annotations}})
+    terminate(site, "a")
+    site.system.start()
+    site.await_event("edited", "AnnotationRestored")
+    site.await_states(("b", LIVE), ("edited", LIVE), ("other", WAITING))
+    gpus.await_charge(2)

@@ -191,6 +191,7 @@ class ClaimGrowth:
         The next pending request gets what a grant frees, so this repeats. No agent submits meanwhile.
         """
         deadline = monotonic() + RECLAIM_SECONDS
+        is_repeat = False
         while True:
             allocations = await self._view.allocations.read()
             void = self._void_since(start_ms, allocations)
@@ -198,8 +199,8 @@ class ClaimGrowth:
             rivals = [each for each in void if any(_competes(each, pod) for pod in unpaid)]
             if not rivals or monotonic() > deadline:
                 return
-            # A namespace's whole backlog would be granted its quota in turn, so cancel that at once.
-            namespaces = {pod.namespace for pod in unpaid} & {each.agent_type for each in rivals}
+            # If a backlog has taken the GPUs again, all of it may do so in turn. Cancel it at once.
+            namespaces = {each.agent_type for each in rivals} if is_repeat else set()
             pending = [
                 each
                 for each in allocations
@@ -211,6 +212,7 @@ class ClaimGrowth:
             await for_each(rivals, self._end)
             self._grown.update(pod.key for pod in unpaid)
             await self._charge_grown()
+            is_repeat = True
 
     async def _end(self, allocation: Allocation) -> None:
         await self._view.allocations.end(allocation)
@@ -220,7 +222,11 @@ class ClaimGrowth:
         grants = [each for each in allocations if each.fencing_token]
         # A gang with an ungated member was confirmed as a whole, and must not start in part.
         named = self._view.occupancy.pods_by_allocation
-        started = {each.request_id for each in grants if each.id in named}
+        # A single pod may have lost the annotation that names its allocation.
+        ungated = {pod.agent for pod in self._view.pods.items.values() if not pod.gated}
+        started = {
+            each.request_id for each in grants if each.id in named or each.agent_id in ungated
+        }
         void = [
             each
             for each in grants

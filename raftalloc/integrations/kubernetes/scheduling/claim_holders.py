@@ -148,8 +148,8 @@ class ClaimHolders:
         for pod in self._view.pods.items.values():
             if pod.owns(allocation) and not pod.has_succeeded:
                 return allocation.resources[GPU] > pod.resources.get(GPU, 0)
-            if pod.gated and pod.agent == allocation.agent_id:
-                return False  # The pod is about to start with it.
+            if pod.agent == allocation.agent_id and not pod.has_succeeded:
+                return False  # The pod is about to start with it, or has lost its annotation.
         return True
 
     def _paid_claims(self, pod: Pod) -> list[str]:
