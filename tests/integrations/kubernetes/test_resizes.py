@@ -71,7 +71,13 @@ def test_only_an_applied_resize_evicts(
     pod = view.project_pod({"metadata": metadata, "spec": spec, "status": status})
     allocation = Allocation(id=1, node_id=charged_node, resources=pod.resources | {"cpu": 2000})
     checker = supervisor.Supervisor(
-        view, Mock(), Counter(), Mock(), preemptors=Mock(), update_node=AsyncMock()
+        view,
+        Mock(),
+        Counter(),
+        Mock(),
+        preemptors=Mock(),
+        update_node=AsyncMock(),
+        reconcile=Mock(),
     )
     run(checker.check(pod, allocation))
     assert pod_actions.evict.called == is_evicted

@@ -23,7 +23,7 @@ from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
-from raftalloc.integrations.kubernetes.runtime.workqueue import for_each, monotonic
+from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
 from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
 
 if TYPE_CHECKING:
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
-RECLAIM_SECONDS: Final = 3.0
-"""The longest time for which a takeover holds up all agents, while it ends the grants in its way."""
 _REVOKED_MAX: Final = 10_000
 
 
@@ -188,31 +186,36 @@ class ClaimGrowth:
     async def _reclaim(self, claims: set[str], start_ms: int) -> None:
         """Void the grants of a gap, and end those that are in the way of a takeover of its claims.
 
-        The next pending request gets what a grant frees, so this repeats. No agent submits meanwhile.
+        The next pending request gets what a grant frees, and its whole backlog may do so in turn. So each
+        further round cancels the backlogs of the namespaces that got the GPUs. No agent submits meanwhile.
         """
-        deadline = monotonic() + RECLAIM_SECONDS
-        is_repeat = False
-        while True:
-            allocations = await self._view.allocations.read()
-            void = self._void_since(start_ms, allocations)
-            unpaid = [pod for pod in self.holders.unpaid if claims & shared_claims(pod)]
-            rivals = [each for each in void if any(_competes(each, pod) for pod in unpaid)]
-            if not rivals or monotonic() > deadline:
-                return
-            # If a backlog has taken the GPUs again, all of it may do so in turn. Cancel it at once.
-            namespaces = {each.agent_type for each in rivals} if is_repeat else set()
-            pending = [
-                each
-                for each in allocations
-                if each.state == Allocation.STATE_WAITING
-                if GPU in each.resources and each.agent_type in namespaces
-            ]
-            self._revoked_ids.extend(each.id for each in rivals)
-            await for_each(pending, self._end)
-            await for_each(rivals, self._end)
+        if not await self._end_rivals(claims, start_ms, with_backlogs=False):
+            return
+        cancelled: set[str] = set()
+        while (
+            namespaces := await self._end_rivals(claims, start_ms, with_backlogs=True) - cancelled
+        ):
+            cancelled |= namespaces
+        self._void_since(start_ms, await self._view.allocations.read())
+
+    async def _end_rivals(
+        self, claims: set[str], start_ms: int, *, with_backlogs: bool
+    ) -> set[str]:
+        """End the void grants that compete with a refused takeover, retry it, and return their namespaces."""
+        allocations = await self._view.allocations.read()
+        void = self._void_since(start_ms, allocations)
+        unpaid = [pod for pod in self.holders.unpaid if claims & shared_claims(pod)]
+        rivals = [each for each in void if any(_competes(each, pod) for pod in unpaid)]
+        namespaces = {each.agent_type for each in rivals}
+        self._revoked_ids.extend(each.id for each in rivals)
+        if with_backlogs:
+            pending = filter(_may_await_gpus, allocations)
+            await for_each([each for each in pending if each.agent_type in namespaces], self._end)
+        await for_each(rivals, self._end)
+        if rivals:
             self._grown.update(pod.key for pod in unpaid)
-            await self._charge_grown()
-            is_repeat = True
+        await self._charge_grown()
+        return namespaces
 
     async def _end(self, allocation: Allocation) -> None:
         await self._view.allocations.end(allocation)
@@ -225,7 +228,9 @@ class ClaimGrowth:
         # A single pod may have lost the annotation that names its allocation.
         ungated = {pod.agent for pod in self._view.pods.items.values() if not pod.gated}
         started = {
-            each.request_id for each in grants if each.id in named or each.agent_id in ungated
+            each.request_id
+            for each in grants
+            if each.id in named or (each.agent_id in ungated and not each.replaces_id)
         }
         void = [
             each
@@ -320,3 +325,9 @@ class ClaimGrowth:
 def _competes(allocation: Allocation, pod: Pod) -> bool:
     """Return whether an allocation uses the same quota or node as a pod."""
     return allocation.agent_type == pod.namespace or allocation.node_id == pod.node
+
+
+def _may_await_gpus(allocation: Allocation) -> bool:
+    """Return whether a pending request may want GPUs. A gang lists only the amounts of its first role."""
+    is_pending = allocation.state == Allocation.STATE_WAITING
+    return is_pending and (GPU in allocation.resources or allocation.waiting_count > 1)
