@@ -265,6 +265,7 @@ def test_a_large_bedrock_frame_keeps_its_usage(attempt):
 @pytest.mark.slow
 def test_too_many_items_to_keep_make_an_estimate_in_bounded_memory(attempt):
     body = json.dumps({"output": [{"type": "x" * 200}] * 10_000, "usage": USAGE}).encode()
+    attempt().receive("application/json", body)  # The first estimate of a process loads modules.
     started = attempt()
     tracemalloc.start()
     try:
