@@ -1,6 +1,5 @@
 """The payer of a shared claim leaves at the moment when another pod joins it."""
 
-from collections import Counter
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,7 +10,7 @@ from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
-from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
+from tests.integrations.kubernetes.mocks import build_supervisor
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.deployment import GATES
 from tools.support.kubernetes.plane import container
@@ -56,15 +55,7 @@ def test_pod_that_is_being_ungated_takes_the_charge_over(view, run):
 
 
 def test_stale_copy_of_an_allocation_does_not_undo_a_takeover(view, run):
-    supervisor = Supervisor(
-        view,
-        Mock(),
-        Counter(),
-        Mock(),
-        preemptors=Mock(),
-        update_node=AsyncMock(),
-        reconcile=Mock(),
-    )
+    supervisor = build_supervisor(view)
     payer = view.pods.items["team/payer"]
     current = Allocation(id=1, agent_id=payer.agent, node_id="node", resources=payer.resources)
     stale = Allocation(id=1, agent_id=payer.agent, node_id="other", resources={"cpu": 1000})

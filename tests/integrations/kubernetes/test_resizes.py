@@ -1,7 +1,6 @@
 """Resizes in place, before and after the kubelet applies them."""
 
-from collections import Counter
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,6 +11,7 @@ from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from raftalloc.integrations.kubernetes.model.pod_requests import actual_requests, effective_requests
 from raftalloc.integrations.kubernetes.scheduling import supervisor
 from raftalloc.integrations.kubernetes.writes import pod_actions
+from tests.integrations.kubernetes.mocks import build_supervisor
 from tools.support.kubernetes.plane import container
 
 
@@ -70,15 +70,7 @@ def test_only_an_applied_resize_evicts(
     spec = {"nodeName": "node", "containers": [container(cpu=6)]}
     pod = view.project_pod({"metadata": metadata, "spec": spec, "status": status})
     allocation = Allocation(id=1, node_id=charged_node, resources=pod.resources | {"cpu": 2000})
-    checker = supervisor.Supervisor(
-        view,
-        Mock(),
-        Counter(),
-        Mock(),
-        preemptors=Mock(),
-        update_node=AsyncMock(),
-        reconcile=Mock(),
-    )
+    checker = build_supervisor(view)
     run(checker.check(pod, allocation))
     assert pod_actions.evict.called == is_evicted
     assert allocation.resources["cpu"] == charged_cpu

@@ -4,7 +4,7 @@ A pod's charge grows when it takes over a shared claim, when an unknown class tu
 when it was started by a controller that did not count claims. If raftalloc refuses a takeover, the GPUs
 stay with their holder (see `claim_holders`).
 
-A duration or an operator can end a holder without the controller. That opens a *gap*, in which raftalloc
+A duration, a preemption or an operator can end a holder without the controller. That opens a *gap*, in which raftalloc
 can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with them, and
 raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
 If that takeover is refused even without them, the pod uses GPUs without a grant, and the supervisor evicts it.
@@ -98,7 +98,7 @@ class ClaimGrowth:
         if self.holders.remove_dependent(key):
             self._grown.add(key)
         if old and old.claims:
-            self.holders.forget_unmanaged(old)
+            self.holders.drop_obsolete(old)
         if old and self._sharers.get(old.allocation_id) == old:
             del self._sharers[old.allocation_id]
         is_admitted = new and (new.allocation_id or key in self._joining)
@@ -178,12 +178,12 @@ class ClaimGrowth:
                 starts_ms.append(ended.ended_ms)
         if starts_ms:
             claims = used if self._is_starting else set().union(*gaps.values())
-            await self._reclaim(claims, min(starts_ms))
+            await self._void_and_retry(claims, min(starts_ms))
         for allocation_id in gaps:
             del self._gaps[allocation_id]
         self._is_starting = False
 
-    async def _reclaim(self, claims: set[str], start_ms: int) -> None:
+    async def _void_and_retry(self, claims: set[str], start_ms: int) -> None:
         """Void the grants of a gap, and end those that are in the way of a takeover of its claims.
 
         The next pending request gets what a grant frees, and its whole backlog may do so in turn. So each
@@ -192,9 +192,10 @@ class ClaimGrowth:
         if not await self._end_rivals(claims, start_ms, with_backlogs=False):
             return
         cancelled: set[str] = set()
-        while (
-            namespaces := await self._end_rivals(claims, start_ms, with_backlogs=True) - cancelled
-        ):
+        while True:
+            namespaces = await self._end_rivals(claims, start_ms, with_backlogs=True)
+            if namespaces <= cancelled:
+                break
             cancelled |= namespaces
         self._void_since(start_ms, await self._view.allocations.read())
 

@@ -123,7 +123,7 @@ class ClaimHolders:
         self._on_dependency_change(pod)
         return True
 
-    def forget_unmanaged(self, pod: Pod) -> None:
+    def drop_obsolete(self, pod: Pod) -> None:
         """Drop the holders of a pod's claims that have no user left, or a payer without the gate."""
         for claim in (reference.claim for reference in pod.claims):
             if not self._view.claims.has_managed_payer(claim):
