@@ -157,9 +157,9 @@ class Client:
         self._router = router
         self._caller = caller
         self._write_batcher = WriteBatcher(caller)
-        self._background_batcher = WriteBatcher(caller)
+        self._renewal_batchers = (WriteBatcher(caller), WriteBatcher(caller))
         # In-process calls are too cheap to benefit from batching.
-        batchers = () if transport else (self._write_batcher, self._background_batcher)
+        batchers = () if transport else (self._write_batcher, *self._renewal_batchers)
         self.allocator = AllocatorService(caller, *batchers)
         self.notices = NoticesService(caller)
         self.usage = UsageService(caller)
@@ -204,7 +204,8 @@ class Client:
         self._caller.outages.is_client_closed = True
         try:
             await self._write_batcher.close()
-            await self._background_batcher.close()
+            for batcher in self._renewal_batchers:
+                await batcher.close()
             await self.events.close()
             await close_sessions([self], through=self)
         finally:

@@ -160,6 +160,12 @@ class AllocationTracker:
             leased_at=leased_at,
         )
 
+    def report_if_ended(self) -> None:
+        """Report the loss of a grant that ended before its handle was made."""
+        has_ended = self.message.state not in _LIVE_STATES
+        if has_ended and self.message.end_reason not in ("", *_MIGRATION_REASONS):
+            self._report_loss(self.message)
+
     def update(self, message: types_pb2.Allocation) -> None:
         """Record new state of the current or previous allocation, following any migration."""
         if self.previous is not None and message.id == self.previous.id:

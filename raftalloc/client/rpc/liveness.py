@@ -13,7 +13,7 @@ some calls are simply long. The periodic check runs only while calls or streams 
 
 Only a busy client queries early. A cluster can have thousands of others, whose queries and new
 connections would turn a short delay into an overload. They query one peer at a time, and later still while
-they are connecting or the replica is slow.
+they are connecting or the replica is slow, unless a lease would expire meanwhile.
 """
 
 from __future__ import annotations
@@ -128,6 +128,7 @@ class LivenessProbe:
         is_eager = not (is_stream or is_background) and self._count_call()
         calls = self._in_flight if is_eager else self._patient
         waits = (self._stream_reads if is_stream else calls).setdefault(address, {})
+        is_abandoned = False
         try:
             async with asyncio.timeout(None) as scope:
                 waits[scope] = self._now() + grace_s
@@ -142,9 +143,12 @@ class LivenessProbe:
                     elif not is_stream:
                         self._response_s[address] = self._response_s.get(address, 0.0) / 2
                     return response
+                except asyncio.CancelledError:
+                    is_abandoned = True
+                    raise
                 finally:
                     del waits[scope]
-                    if not scope.expired():
+                    if not is_abandoned:
                         self._last_response_at[address] = self._now()
         except TimeoutError as error:
             raise OutcomeUnknown(
@@ -205,7 +209,7 @@ class LivenessProbe:
                 due_at = max(since + limit_s, self._next_probe_at.get(address, 0.0))
                 is_patient = by_address is self._patient
                 if is_patient:
-                    due_at = max(due_at, since + self._normal_silence_s(address))
+                    due_at = max(due_at, self._patient_until(address, since))
                 if now >= due_at:
                     if not (is_patient and is_starved):
                         probe(address)
@@ -216,13 +220,15 @@ class LivenessProbe:
                         )
                     due_at = self._next_probe_at[address] = now + interval_s
                 due_times.append(due_at)
-        if due_times:
-            self._schedule_check(min(due_times) - now)
+        if due_times:  # A renewal that waits behind these calls can make one due sooner.
+            self._schedule_check(min(min(due_times) - now, PATIENT_PROBE_AFTER_S))
 
-    def _normal_silence_s(self, address: str) -> float:
-        """A replica that has been slow may stay silent until the attempt times out."""
+    def _patient_until(self, address: str, silent_since: float) -> float:
+        """A replica that has been slow may stay silent until the attempt times out, or a lease is at risk."""
+        assert self._router is not None
         usual_s = self._response_s.get(address)
-        return self._first_probe_after_s if usual_s is None else SLOW_RESPONSE_FACTOR * usual_s
+        normal_s = self._first_probe_after_s if usual_s is None else SLOW_RESPONSE_FACTOR * usual_s
+        return min(silent_since + normal_s, self._router.patient_until)
 
     def _probe_stream(self, silent: str) -> None:
         assert self._router is not None

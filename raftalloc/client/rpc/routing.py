@@ -12,6 +12,8 @@ The other members take over from an endpoint that has failed or left the cluster
 from __future__ import annotations
 
 import asyncio
+import math
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +25,7 @@ from raftalloc.client.rpc.surge import Surge
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
     from raftalloc.client.rpc.transport import Transport
 
@@ -37,6 +39,8 @@ STAY_S_MAX: Final = 90.0
 """After a restart, each client moves to the leader after a random delay in this range."""
 OTHER_CLUSTER_S: Final = 5.0
 """How long an address is believed to lead to another cluster."""
+RENEWAL_PATIENCE: Final = 0.25
+"""The part of a lease for which its renewal accepts silence, however slow the replica has been."""
 ADDRESSES_MAX: Final = 32
 """Number of transports at which the oldest one to a former member is closed."""
 
@@ -79,6 +83,7 @@ class Router:
         self._next = 0
         self._stays_until = float("-inf")
         self._surges: dict[str, Surge] = {}
+        self._patience_ends: dict[object, float] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -110,6 +115,21 @@ class Router:
             if self.leader
             else ()
         )
+
+    @property
+    def patient_until(self) -> float:
+        """The time from which a renewal needs the client to look for another leader."""
+        return min(self._patience_ends.values(), default=math.inf)
+
+    @contextmanager
+    def renewing(self, ttl_s: float) -> Iterator[None]:
+        """Mark a lease's renewal. It concerns all calls, since it may share a batch or wait behind one."""
+        renewal = object()
+        self._patience_ends[renewal] = self._now() + RENEWAL_PATIENCE * ttl_s
+        try:
+            yield
+        finally:
+            del self._patience_ends[renewal]
 
     def pick(self) -> str:
         """Return the leader or else the current endpoint, avoiding recent failures."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -16,6 +17,7 @@ from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.idempotency import empty_idempotencies
 from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.receipts import Receipt
+from raftalloc.client.rpc.status import UNHURRIED_DELAY_S
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
 from raftalloc.client.stubs.gpu_nodes import GpuNodes
@@ -40,15 +42,18 @@ class AllocatorService(generated.AllocatorService):
         caller: Caller,
         shared: WriteBatcher | None = None,
         background: WriteBatcher | None = None,
+        unhurried: WriteBatcher | None = None,
     ) -> None:
         """Route allocate, renew and release calls through the write batchers, if given.
 
-        Background renewals have their own, so that they take no slot from a grant.
+        Background renewals have their own, so that they take no slot from a grant. Those of long leases are
+        `unhurried`: they wait for a silent replica, so the renewal of a short lease must not queue behind them.
         """
         super().__init__(caller)
         self._batcher = shared
         self._writer = shared or caller
         self._background_writer = background or caller
+        self._unhurried_writer = unhurried or self._background_writer
         self._lone_requests = 0
         self._open_releases = 0
         self._terms = TermsCheck(caller)
@@ -227,15 +232,17 @@ class AllocatorService(generated.AllocatorService):
     ) -> allocator_pb2.RenewResponse:
         """Renew a lease of `ttl` seconds, waiting up to 1% of that to share a log entry."""
         delay = background_delay(ttl)
-        if not delay:
-            return await self.renew(request, timeout=timeout)
-        return await self._background_writer.write(
-            self._method("Renew"),
-            request,
-            allocator_pb2.RenewResponse,
-            timeout=timeout,
-            delay=delay,
-        )
+        writer = self._unhurried_writer if delay >= UNHURRIED_DELAY_S else self._background_writer
+        with self._caller.router.renewing(ttl):
+            if not delay:
+                return await self.renew(request, timeout=timeout)
+            return await writer.write(
+                self._method("Renew"),
+                request,
+                allocator_pb2.RenewResponse,
+                timeout=timeout,
+                delay=delay,
+            )
 
     async def renew_wait(
         self,
@@ -249,13 +256,14 @@ class AllocatorService(generated.AllocatorService):
         Raises:
             Rejected: The request is no longer pending, or did not set `renews_wait`.
         """
-        return await self._caller.write(
-            self._method("RenewWait"),
-            request,
-            allocator_pb2.RenewWaitResponse,
-            timeout=timeout,
-            delay=background_delay(ttl),
-        )
+        with self._caller.router.renewing(ttl or math.inf):
+            return await self._caller.write(
+                self._method("RenewWait"),
+                request,
+                allocator_pb2.RenewWaitResponse,
+                timeout=timeout,
+                delay=background_delay(ttl),
+            )
 
     async def release(
         self, request: allocator_pb2.ReleaseRequest, *, timeout: float | None = None

@@ -55,13 +55,14 @@ class FleetService(generated.FleetService):
         self, request: fleet_pb2.HeartbeatRequest, *, ttl: float, timeout: float | None = None
     ) -> fleet_pb2.HeartbeatResponse:
         """Send a heartbeat that a follower may batch. `ttl` is the heartbeat timeout, in seconds."""
-        return await self._caller.read(
-            self._method("Heartbeat"),
-            request,
-            fleet_pb2.HeartbeatResponse,
-            timeout=timeout,
-            delay=background_delay(ttl),
-        )
+        with self._caller.router.renewing(ttl):
+            return await self._caller.read(
+                self._method("Heartbeat"),
+                request,
+                fleet_pb2.HeartbeatResponse,
+                timeout=timeout,
+                delay=background_delay(ttl),
+            )
 
     async def list_all_nodes(
         self, request: fleet_pb2.ListNodesRequest | None = None, *, stale: bool = False

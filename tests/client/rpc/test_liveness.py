@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, events_pb2, types_pb2, usage_pb2
+from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX
 from raftalloc.client.client import Client
 from raftalloc.client.rpc import liveness
-from raftalloc.errors import OutcomeUnknown
-from tools.support.waiting import until
+from raftalloc.errors import OutcomeUnknown, ReplicaFailed
+from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 if TYPE_CHECKING:
     from tests.conftest import Run
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.slow
 
 ALLOCATE = "Allocator/Allocate"
+RENEW = "Allocator/Renew"
 STATUS = "Admin/Status"
 UTILIZATION = "Usage/Utilization"
 REQUEST = allocator_pb2.AllocateRequest(agent_id="a", resources={"cpu": 1000})
@@ -249,5 +253,66 @@ def test_a_silent_peer_does_not_stop_the_queries_to_another(run, replicas, monke
             await until(lambda: len(new.requests(STATUS)) > 1)
             new.handlers[STATUS] = leader_is(new.address)
             assert await call == GRANTED
+
+    run(scenario())
+
+
+@asynccontextmanager
+async def after_a_silent_failover(replicas):
+    """Yield a client that has had a response from the old leader, and never times out."""
+
+    async def renewed(request, context):
+        return allocator_pb2.RenewResponse(index=9)
+
+    async with (
+        replicas(2) as (old, new),
+        Client([old.address, new.address], timeout=600, attempt_timeout=600) as client,
+    ):
+        old.handlers[ALLOCATE] = granted
+        await client.allocator.allocate(REQUEST)
+        old.handlers |= dict.fromkeys((RENEW, UTILIZATION), hang)
+        new.handlers |= {RENEW: renewed, STATUS: leader_is(new.address)}
+        yield client, old
+
+
+@pytest.mark.parametrize("earlier_renewals", [0, BATCHES_IN_FLIGHT_MAX])
+@pytest.mark.parametrize(("ttl", "earlier_ttl"), [(2, 0), (5, 19), (5, 30)])
+def test_short_lease_leaves_a_silent_leader_that_has_been_slow(
+    run, replicas, monkeypatch, ttl, earlier_ttl, earlier_renewals
+):
+    monkeypatch.setattr(liveness, "SLOW_RESPONSE_FACTOR", 1e9)
+    request = allocator_pb2.RenewRequest(allocation_id=5, fencing_token=1)
+
+    async def scenario():
+        async with after_a_silent_failover(replicas) as (client, old):
+            renew_earlier = client.allocator.renew
+            if earlier_ttl:
+                renew_earlier = partial(client.allocator.renew_in_background, ttl=earlier_ttl)
+            earlier = []
+            for _ in range(earlier_renewals):
+                earlier.append(asyncio.create_task(renew_earlier(request)))
+                await until(lambda: len(old.requests(RENEW)) == len(earlier))
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
+                response = await client.allocator.renew_in_background(request, ttl=ttl)
+            assert response.index == 9
+        await asyncio.gather(*earlier, return_exceptions=True)
+
+    run(scenario())
+
+
+def test_cancelled_calls_do_not_count_as_responses(run, replicas, monkeypatch):
+    monkeypatch.setattr(liveness, "SLOW_RESPONSE_FACTOR", 0)
+    monkeypatch.setattr(liveness, "BUSY_WINDOW_S", 0)
+
+    async def scenario():
+        async with (
+            after_a_silent_failover(replicas) as (client, _),
+            asyncio.timeout(WAIT_TIMEOUT_S),
+        ):
+            renewal = asyncio.create_task(client.allocator.renew(allocator_pb2.RenewRequest()))
+            while not renewal.done():
+                with suppress(TimeoutError, ReplicaFailed):
+                    await asyncio.wait_for(client.usage.utilization(), 0.05)
+            assert renewal.result().index == 9
 
     run(scenario())
