@@ -8,7 +8,11 @@ from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
-from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
+from raftalloc.integrations.kubernetes.model.naming import (
+    ALLOCATION_ANNOTATION,
+    DOMAIN,
+    SHARED_GPUS_ANNOTATION,
+)
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from tests.integrations.kubernetes.mocks import build_supervisor
 from tools.support.kubernetes import devices
@@ -27,6 +31,7 @@ def add_sharer(view, name, annotations, **spec):
 def view():
     created = View(AsyncMock(), AsyncMock(), "test")
     created.pins_pods = False
+    created.allocations.read = AsyncMock(return_value=[])
     created.claims.devices.enable()
     claim = Claim((), (DeviceId(devices.NVIDIA, "node", "gpu-0"),))
     created.claims._claims.store("team/shared", claim)
@@ -79,7 +84,7 @@ def test_grants_since_the_end_of_a_payer_are_void_before_the_watch_reports_it(vi
         view.client.allocator.get.return_value.allocation = Allocation(id=1, ended_ms=10)
         view.allocations.read = AsyncMock(return_value=grants)
         assert not await growth.confirm([(view.pods.items["team/joiner"], grants[1])])
-        assert list(map(growth.is_valid, grants)) == [True, False, True]
+        assert list(map(growth.gaps.is_valid, grants)) == [True, False, True]
 
     run(scenario())
 
@@ -97,8 +102,36 @@ def test_pod_that_leaves_during_a_refused_takeover_retains_no_allocation(view, r
     view.client.allocator.get.return_value.allocation = grant
     view.client.allocator.get_many.side_effect = lambda ids: [grant] * len(ids)
     view.client.allocator.rebind.side_effect = refuse
-    view.allocations.read = AsyncMock(return_value=[])
     view.pods.store("team/payer", None)
     run(growth.catch_up())
     assert view.client.allocator.rebind.called
     assert not view.allocations.retained
+
+
+@pytest.mark.parametrize(
+    ("is_marked", "granted_gpus", "is_lost"),
+    [(True, 0, True), (False, 0, False), (True, 500, False)],
+    ids=["lost-holder", "upgrade", "correction"],
+)
+def test_refused_growth_after_a_restart_evicts_only_for_a_lost_holder(
+    view, run, is_marked, granted_gpus, is_lost
+):
+    mark = {SHARED_GPUS_ANNOTATION: "true"} if is_marked else {}
+    view.pods.store("team/payer", None)
+    growth = ClaimGrowth(view, AsyncMock(), Mock())
+    add_sharer(view, "heir", {ALLOCATION_ANNOTATION: "2", **mark}, nodeName="node")
+    heir = view.pods.items["team/heir"]
+    grant = Allocation(id=2, agent_id=heir.agent, resources={"gpu": granted_gpus})
+    view.client.allocator.get.return_value.allocation = grant
+    view.client.allocator.get_many.return_value = [grant]
+    view.client.allocator.rebind.side_effect = InvalidRequest("resources", "refused")
+
+    async def scenario():
+        await growth.catch_up()
+        assert (growth.holders.lost_at(heir) is not None) == is_lost
+
+    run(scenario())
+
+
+def test_mark_is_outside_the_domain_in_which_older_controllers_reject_unknown_annotations():
+    assert not SHARED_GPUS_ANNOTATION.startswith(DOMAIN)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftalloc.integrations.kubernetes.model.naming import SHARED_GPUS_ANNOTATION
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import queue_job, terminating
 from tests.integrations.kubernetes.site import LIVE, WAITING, Site, cli
@@ -253,6 +254,21 @@ def test_pod_is_evicted_if_its_claim_loses_its_holder_and_cannot_be_charged(site
     gpus.limit(0)
     terminate(site, "a")
     assert "cannot take them over" in site.await_event("b", "Evicted")
+
+
+@pytest.mark.parametrize("is_upgrade", [False, pytest.param(True, marks=pytest.mark.heavy)])
+def test_holder_that_is_lost_during_a_restart_is_told_from_an_upgrade(site, gpus, is_upgrade):
+    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
+    site.system.kill_controller()
+    gpus.limit(0)
+    terminate(site, "a")
+    site.remove("a")
+    if is_upgrade:
+        annotations = {SHARED_GPUS_ANNOTATION: None}
+        site.plane.patch(f"{site.path}/pods/b", {"metadata": {"annotations": annotations}})
+    site.system.start()
+    eventually(lambda: site.events("b", "ResizeRejected") or site.events("b", "Evicted"))
+    assert site.is_deleting("b") == (not is_upgrade)
 
 
 @pytest.mark.heavy

@@ -37,6 +37,11 @@ FAILED_START_ANNOTATION: Final = f"{DOMAIN}failed-start"
 QUEUED_ANNOTATION: Final = f"{DOMAIN}queued-after"
 ALLOCATION_ANNOTATION: Final = f"{DOMAIN}allocation-id"
 TOKEN_ANNOTATION: Final = f"{DOMAIN}fencing-token"
+SHARED_GPUS_ANNOTATION: Final = f"claims.{DOMAIN}charged"
+"""On a pod whose named claims were charged for GPUs when it was ungated.
+
+It has a prefix of its own, because release 0.9.0 rejects unknown annotations in the domain.
+"""
 PUBLISHED_NAME: Final = "raftalloc"
 """The chart's role allows changes only to a ResourceQuota of this name."""
 

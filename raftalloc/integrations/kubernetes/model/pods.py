@@ -160,6 +160,7 @@ class Pod:
         claims: Its resource claims.
         claim_nodes: The nodes on which those may be allocated.
         charge: Their part of `resources` and `requests`, which `caches.claims` adds.
+        shares_charged_gpus: Whether its named claims were charged for GPUs when it was ungated.
     """
 
     namespace: str
@@ -197,6 +198,7 @@ class Pod:
     claims: tuple[ClaimReference, ...]
     claim_nodes: NodeFilter
     charge: Charge
+    shares_charged_gpus: bool
 
     @property
     def key(self) -> str:
@@ -346,6 +348,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         claims=claims,
         claim_nodes=_project_filter(spec) if claims else _ANY_NODE,
         charge=NO_CHARGE,
+        shares_charged_gpus=naming.SHARED_GPUS_ANNOTATION in annotations,
     )
 
 

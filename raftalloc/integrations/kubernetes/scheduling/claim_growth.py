@@ -2,21 +2,15 @@
 
 A pod's charge grows when it takes over a shared claim, when an unknown class turns out to give GPUs, and
 when it was started by a controller that did not count claims. If raftalloc refuses a takeover, the GPUs
-stay with their holder (see `claim_holders`).
-
-A duration, a preemption or an operator can end a holder without the controller. That opens a *gap*, in which raftalloc
-can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with them, and
-raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
-If that takeover is refused even without them, the pod uses GPUs without a grant, and the supervisor evicts it.
+stay with their holder (see `claim_holders`). If that holder ends first, see `claim_gaps`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
@@ -24,6 +18,7 @@ from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.model.pods import is_provided
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
+from raftalloc.integrations.kubernetes.scheduling.claim_gaps import ClaimGaps, competes
 from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
 
 if TYPE_CHECKING:
@@ -31,8 +26,6 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-
-_REVOKED_MAX: Final = 10_000
 
 
 class ClaimGrowth:
@@ -48,6 +41,7 @@ class ClaimGrowth:
         reconcile: Callable[[str], None],
     ) -> None:
         self.holders = ClaimHolders(view, reconcile)
+        self.gaps = ClaimGaps(view, self.holders, self._retry)
         self._view = view
         self._update_node = update_node
         self._grown: set[str] = set()
@@ -56,12 +50,6 @@ class ClaimGrowth:
         """The allocation ID of each pod that relies on a payer and is being ungated, by key."""
         self._sharers: dict[int, Pod] = {}
         """The pods that pay or could pay for the GPUs of a named claim, by allocation ID."""
-        self._gaps: dict[int, set[str]] = {}
-        """The claims of each open gap, by the ID of the allocation whose end opened it."""
-        self._void_ids: set[int] = set()
-        self._revoked_ids: deque[int] = deque(maxlen=_REVOKED_MAX)
-        """The latest void grants that were ended here. A reconciliation may still have a copy."""
-        self._is_starting = True
         self._must_read_sharers = True
         self._lock = asyncio.Lock()
         view.pods.subscribe(self._on_pod)
@@ -71,16 +59,13 @@ class ClaimGrowth:
     def is_behind(self) -> bool:
         return bool(self._grown)
 
-    def is_valid(self, grant: Allocation) -> bool:
-        return not (grant.id in self._void_ids or grant.id in self._revoked_ids)
-
     async def confirm(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Return whether pods may be ungated with their grants, even if the cache has yet to show a gap."""
         if not any(pod.claims or GPU in pod.resources for pod, _ in pairs):
             return True
         self._must_read_sharers |= bool(self._sharers)
         await self.catch_up()
-        return all(self.is_valid(grant) for _, grant in pairs)
+        return all(self.gaps.is_valid(grant) for _, grant in pairs)
 
     def admit(self, pod: Pod, allocation_id: int) -> bool:
         """Note that a pod is about to be ungated. Return False if the payer that it relies on has left."""
@@ -116,17 +101,16 @@ class ClaimGrowth:
             return
         self._on_ended(allocation.id)
         for pod in self.holders.unpaid:
-            if _competes(allocation, pod):
+            if competes(allocation, pod):
                 self._grown.add(pod.key)  # The allocation may have been in its way.
 
     def _on_ended(self, allocation_id: int) -> None:
         pod = self._sharers.pop(allocation_id, None)
         if pod and not self.holders.previous(pod):
-            self.holders.mark_paid(
-                pod
-            )  # Its allocation may have ended before the controller's start.
+            # Its allocation may have ended before the controller's start.
+            self.holders.mark_paid(pod)
         if claims := self.holders.mark_ended(allocation_id):
-            self._gaps[allocation_id] = claims
+            self.gaps.claims_by_holder[allocation_id] = claims
             self._grown.update(each.key for each in self.holders.unpaid)
         if pod:
             self._view.claims.mark_lapsed(pod)
@@ -134,8 +118,7 @@ class ClaimGrowth:
 
     @property
     def _has_work(self) -> bool:
-        has_gap = self._is_starting or self._gaps
-        return bool(has_gap or self._grown or self._must_read_sharers)
+        return bool(self.gaps.is_any_open or self._grown or self._must_read_sharers)
 
     async def catch_up(self) -> None:
         """Return once every growth that the pod cache shows has been charged or refused, and no gap is open."""
@@ -147,9 +130,9 @@ class ClaimGrowth:
     async def paused(self) -> AsyncIterator[None]:
         """Catch up, and charge no further growth during the block."""
         async with self._lock:
-            if self._must_read_sharers or self._gaps:
+            if self._must_read_sharers or self.gaps.claims_by_holder:
                 await self._read_sharers()
-            while self._grown or self._gaps or self._is_starting:
+            while self._grown or self.gaps.is_any_open:
                 await (self._charge_grown() if self._grown else self._close_gaps())
             yield
 
@@ -166,82 +149,13 @@ class ClaimGrowth:
                 self._on_ended(allocation_id)
 
     async def _close_gaps(self) -> None:
-        """Void the grants since the end of each holder whose claim another pod has taken over."""
-        view = self._view
-        gaps = dict(self._gaps)
-        users = [*self._sharers.values(), *(view.pods.items[key] for key in self._joining)]
-        used = {claim for pod in users for claim in shared_claims(pod)}
-        starts_ms = [0] if self._is_starting and self._sharers else []
-        for allocation_id, claims in gaps.items():
-            if used & claims:
-                ended = await view.allocations.look_up(allocation_id)
-                starts_ms.append(ended.ended_ms)
-        if starts_ms:
-            claims = used if self._is_starting else set().union(*gaps.values())
-            await self._void_and_retry(claims, min(starts_ms))
-        for allocation_id in gaps:
-            del self._gaps[allocation_id]
-        self._is_starting = False
+        joining = (self._view.pods.items[key] for key in self._joining)
+        users = [*self._sharers.values(), *joining]
+        await self.gaps.close({claim for pod in users for claim in shared_claims(pod)})
 
-    async def _void_and_retry(self, claims: set[str], start_ms: int) -> None:
-        """Void the grants of a gap, and end those that are in the way of a takeover of its claims.
-
-        The next pending request gets what a grant frees, and its whole backlog may do so in turn. So each
-        further round cancels the backlogs of the namespaces that got the GPUs. No agent submits meanwhile.
-        """
-        if not await self._end_rivals(claims, start_ms, with_backlogs=False):
-            return
-        cancelled: set[str] = set()
-        while True:
-            namespaces = await self._end_rivals(claims, start_ms, with_backlogs=True)
-            if namespaces <= cancelled:
-                break
-            cancelled |= namespaces
-        self._void_since(start_ms, await self._view.allocations.read())
-
-    async def _end_rivals(
-        self, claims: set[str], start_ms: int, *, with_backlogs: bool
-    ) -> set[str]:
-        """End the void grants that compete with a refused takeover, retry it, and return their namespaces."""
-        allocations = await self._view.allocations.read()
-        void = self._void_since(start_ms, allocations)
-        unpaid = [pod for pod in self.holders.unpaid if claims & shared_claims(pod)]
-        rivals = [each for each in void if any(_competes(each, pod) for pod in unpaid)]
-        namespaces = {each.agent_type for each in rivals}
-        self._revoked_ids.extend(each.id for each in rivals)
-        if with_backlogs:
-            pending = filter(_may_await_gpus, allocations)
-            await for_each([each for each in pending if each.agent_type in namespaces], self._end)
-        await for_each(rivals, self._end)
-        if rivals:
-            self._grown.update(pod.key for pod in unpaid)
+    async def _retry(self, pods: Sequence[Pod]) -> None:
+        self._grown.update(pod.key for pod in pods)
         await self._charge_grown()
-        return namespaces
-
-    async def _end(self, allocation: Allocation) -> None:
-        await self._view.allocations.end(allocation)
-
-    def _void_since(self, start_ms: int, allocations: Sequence[Allocation]) -> list[Allocation]:
-        """Record and return the void grants."""
-        grants = [each for each in allocations if each.fencing_token]
-        # A gang with an ungated member was confirmed as a whole, and must not start in part.
-        named = self._view.occupancy.pods_by_allocation
-        # A single pod may have lost the annotation that names its allocation.
-        ungated = {pod.agent for pod in self._view.pods.items.values() if not pod.gated}
-        started = {
-            each.request_id
-            for each in grants
-            if each.id in named or (each.agent_id in ungated and not each.replaces_id)
-        }
-        void = [
-            each
-            for each in grants
-            if GPU in each.resources and each.request_id not in started
-            if each.granted_ms >= start_ms or not self.is_valid(each)
-            if each.id not in self._view.allocations.retained
-        ]
-        self._void_ids = {each.id for each in void}
-        return void
 
     async def _charge_grown(self) -> None:
         keys = list(self._grown)
@@ -300,9 +214,8 @@ class ClaimGrowth:
         holders = await self._read_previous_holders(pod)
         if self._view.pins_pods or any(each.reservation_id for each in (allocation, *holders)):
             return False
-        return all(
-            each.state != Allocation.STATE_ENDED or each.id in self._gaps for each in holders
-        )
+        ended = (each for each in holders if each.state == Allocation.STATE_ENDED)
+        return all(each.id in self.gaps.claims_by_holder for each in ended)
 
     async def _read_previous_holders(self, pod: Pod) -> list[Allocation]:
         allocations = []
@@ -321,14 +234,3 @@ class ClaimGrowth:
         if amounts[GPU] and amounts != dict(allocation.resources):
             with suppress(Forbidden, InvalidRequest, Rejected):  # It then keeps its size.
                 await resize(self._view, allocation, amounts)
-
-
-def _competes(allocation: Allocation, pod: Pod) -> bool:
-    """Return whether an allocation uses the same quota or node as a pod."""
-    return allocation.agent_type == pod.namespace or allocation.node_id == pod.node
-
-
-def _may_await_gpus(allocation: Allocation) -> bool:
-    """Return whether a pending request may want GPUs. A gang lists only the amounts of its first role."""
-    is_pending = allocation.state == Allocation.STATE_WAITING
-    return is_pending and (GPU in allocation.resources or allocation.waiting_count > 1)

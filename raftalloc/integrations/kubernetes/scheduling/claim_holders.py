@@ -25,6 +25,7 @@ class Holder:
     """An allocation that holds the GPUs of a shared claim, or was the last to hold them.
 
     Attributes:
+        allocation_id: Its ID, or 0 if it has ended unseen, as before the controller's start.
         ended_at: The event loop time at which its end was noticed, or None.
         is_discovered: Whether it was found after a restart, so that it may hold another claim instead.
     """
@@ -113,7 +114,20 @@ class ClaimHolders:
     def add_dependent(self, pod: Pod, missing: int) -> None:
         """Note that a takeover was refused. The pod's allocation lacks `missing` GPUs."""
         self._dependents[pod.key] = (pod, missing)
+        for claim in self._find_lost_claims(pod, missing):
+            self._by_claim[claim] = Holder(0, ended_at=monotonic())
         self._on_dependency_change(pod)
+
+    def _find_lost_claims(self, pod: Pod, missing: int) -> list[str]:
+        """Return the claims that were charged when a pod was admitted, and now have no holder.
+
+        No pod is evicted for a claim that was never counted, or that only got more GPUs than expected.
+        """
+        if not pod.shares_charged_gpus:
+            return []
+        unknown = (claim for claim in self._paid_claims(pod) if claim not in self._by_claim)
+        count_gpus = self._view.claims.count_gpus
+        return [claim for claim in unknown if 0 < count_gpus(pod, {claim}) <= missing]
 
     def remove_dependent(self, key: str) -> bool:
         """Forget a refused takeover, and return whether there was one."""

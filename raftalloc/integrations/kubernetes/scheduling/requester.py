@@ -44,6 +44,7 @@ from raftalloc.integrations.kubernetes.scheduling.causes import (
     find_unadvertised_resource,
     find_unmatched_selector,
 )
+from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
@@ -366,7 +367,7 @@ class Requester:
     def fits(self, pod: Pod, allocation: Allocation) -> bool:
         """Return whether a gated pod can be ungated with this allocation."""
         is_live = allocation.state == Allocation.STATE_LIVE
-        if not (is_live and self._supervisor.claim_growth.is_valid(allocation)):
+        if not (is_live and self._supervisor.claim_growth.gaps.is_valid(allocation)):
             return False
         approval = self.handover.approval_of(pod)
         # An approved request leaves out the kinds that no node has yet.
@@ -406,8 +407,12 @@ class Requester:
         affinity = await self._affinity.build(pod, allocation, barred_nodes)
         if not self._supervisor.claim_growth.admit(pod, allocation.id):
             return  # The change to the pod's charge starts another reconciliation.
+        # In a group's own copies, only one member shows each claim's charge.
+        shares_gpus = bool(shared_claims(self._view.pods.items.get(pod.key, pod)))
         try:
-            is_written = await pod_actions.ungate(self._view.api, pod, allocation, affinity)
+            is_written = await pod_actions.ungate(
+                self._view.api, pod, allocation, affinity, shares_gpus=shares_gpus
+            )
         except ApiError as error:
             if error.status not in _POLICY_ERRORS:
                 raise

@@ -159,7 +159,7 @@ class Supervisor:
         if remaining > 0:
             return remaining
         message = (
-            "The allocation that held the GPUs of a shared claim has ended, "
+            "No allocation holds the GPUs of a shared claim any more, "
             f"and allocation {pod.allocation_id} cannot take them over"
         )
         return await self._evict(pod, "Evicted", message)

@@ -1,0 +1,105 @@
+"""The grants of a gap give way to a refused takeover, however the backlogs behind them look."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.model.charges import Charge
+from raftalloc.integrations.kubernetes.model.claims import ClaimReference
+from raftalloc.integrations.kubernetes.scheduling.claim_gaps import ClaimGaps
+
+CLAIM = "team/shared"
+HEIR = Mock(
+    namespace="team",
+    node="node",
+    agent="heir",
+    gated=None,
+    charge=Charge(relies_on_payer=True),
+    claims=[Mock(ClaimReference, claim=CLAIM, template="")],
+)
+SINGLE = {"resources": {"gpu": 1000}, "waiting_count": 1}
+MIXED_GANG = {"resources": {"cpu": 1000}, "waiting_count": 2}
+"""Its first role, which is the one that a listing shows, has no GPU."""
+
+
+class OneGpu:
+    """An allocation cache over a cluster that grants its only GPU to the oldest request."""
+
+    def __init__(self):
+        self.retained = set()
+        self.grant = None
+        self.pending = {}
+        self.reads = 0
+
+    def submit(self, namespace, fields):
+        number = len(self.pending) + 1
+        self.pending[number] = Allocation(
+            id=number, agent_type=namespace, state=Allocation.STATE_WAITING, **fields
+        )
+
+    def grant_next(self):
+        wanting = (each for each in self.pending.values() if each.agent_id != "without-gpu")
+        self.grant = None
+        if request := next(wanting, None):
+            del self.pending[request.id]
+            self.grant = build_grant(request.id, agent_type=request.agent_type)
+
+    async def read(self):
+        self.reads += 1
+        return [*filter(None, [self.grant]), *self.pending.values()]
+
+    async def end(self, allocation):
+        if not self.pending.pop(allocation.id, None):
+            self.grant_next()
+
+
+def build_grant(number, **fields):
+    fields |= {"id": number, "request_id": number, "fencing_token": number, "node_id": "node"}
+    return Allocation(resources={"gpu": 1000}, **fields)
+
+
+def close_gap(run, cluster, pods=()):
+    """Close the gap before a controller's start, and return whether the heir got the GPU."""
+    holders = SimpleNamespace(unpaid=[HEIR])
+
+    async def retry(_pods):
+        if cluster.grant is None:
+            holders.unpaid = []
+
+    view = Mock(allocations=cluster)
+    view.pods.items = dict(enumerate([HEIR, *pods]))
+    view.occupancy.pods_by_allocation = {}
+    run(ClaimGaps(view, holders, retry).close({CLAIM}))
+    return not holders.unpaid
+
+
+@pytest.mark.parametrize("fields", [SINGLE, MIXED_GANG], ids=["pods", "mixed-gangs"])
+@pytest.mark.parametrize("namespace_count", [1, 5])
+def test_takeover_passes_any_backlogs_in_one_round_for_each(run, namespace_count, fields):
+    cluster = OneGpu()
+    for _ in range(100):
+        for number in range(namespace_count):
+            cluster.submit(f"rival-{number}", fields)
+    cluster.grant_next()
+    assert close_gap(run, cluster)
+    assert cluster.reads <= namespace_count + 3
+
+
+def test_pod_without_gpus_keeps_its_place(run):
+    cluster = OneGpu()
+    cluster.submit("rival", {"agent_id": "without-gpu", "resources": {"cpu": 1000}})
+    for _ in range(3):
+        cluster.submit("rival", SINGLE)
+    cluster.grant_next()
+    assert close_gap(run, cluster)
+    assert [each.agent_id for each in cluster.pending.values()] == ["without-gpu"]
+
+
+@pytest.mark.parametrize(("replaces_id", "is_ended"), [(0, False), (7, True)])
+def test_running_pod_keeps_its_grant_but_not_a_replacement(run, replaces_id, is_ended):
+    cluster = OneGpu()
+    cluster.grant = build_grant(8, agent_id="running", replaces_id=replaces_id)
+    running = Mock(agent="running", gated=None)
+    assert close_gap(run, cluster, [running]) == is_ended
