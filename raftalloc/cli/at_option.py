@@ -67,7 +67,7 @@ def _warn_if_before_creation(connection: Connection, time_ms: int) -> None:
     except Compacted:
         return  # The query itself reports a time that is no longer retained.
     if events and time_ms < events[0].at_ms:
-        output.print_line(
+        output.print_wrapped(
             f"the cluster did not exist yet at {output.format_time(time_ms)};"
             f" it was created at {output.format_time(events[0].at_ms)}",
             error=True,

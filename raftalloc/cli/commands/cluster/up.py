@@ -363,7 +363,7 @@ def _record(cluster: LocalCluster, *, is_new: bool) -> None:
     elif precedence := _describe_embedded_data():
         note = f"your commands now use it, but {precedence}"
     action = "creating a new, empty cluster" if is_new else "using the existing cluster"
-    output.print_line(f"{action} in {cluster.directory.absolute()}", note=note, error=True)
+    output.print_wrapped(f"{action} in {cluster.directory.absolute()}", note=note, error=True)
 
 
 def _describe_embedded_data() -> str:
