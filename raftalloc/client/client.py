@@ -157,10 +157,11 @@ class Client:
         self._router = router
         self._caller = caller
         self._write_batcher = WriteBatcher(caller)
-        self._renewal_batchers = (WriteBatcher(caller), WriteBatcher(caller))
+        self._background_batcher = WriteBatcher(caller)
+        self._unhurried_batcher = WriteBatcher(caller)
+        batchers = (self._write_batcher, self._background_batcher, self._unhurried_batcher)
         # In-process calls are too cheap to benefit from batching.
-        batchers = () if transport else (self._write_batcher, *self._renewal_batchers)
-        self.allocator = AllocatorService(caller, *batchers)
+        self.allocator = AllocatorService(caller, *(() if transport else batchers))
         self.notices = NoticesService(caller)
         self.usage = UsageService(caller)
         self.analytics = AnalyticsService(caller)
@@ -204,8 +205,8 @@ class Client:
         self._caller.outages.is_client_closed = True
         try:
             await self._write_batcher.close()
-            for batcher in self._renewal_batchers:
-                await batcher.close()
+            await self._background_batcher.close()
+            await self._unhurried_batcher.close()
             await self.events.close()
             await close_sessions([self], through=self)
         finally:

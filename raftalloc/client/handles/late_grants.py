@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import time
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -15,19 +16,19 @@ from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, LEASE_EXPIRED
 from raftalloc.client.handles.replacements import follow_migrations, release_with_replacements
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.rpc.retry import loop_time
-from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
+from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
     from raftalloc.api.v1 import types_pb2
     from raftalloc.client.client import Client
     from raftalloc.client.handles.decision import Decision
-    from raftalloc.client.handles.waiting.deadline import WaitDeadline
 
 RENEWALS_MAX: Final = 3
 """A renewal can be late too. If all are, the handle reports an unconfirmed lease."""
+FIRST_RENEWAL_S: Final = 0.5
+"""The time that a renewal gets before a warning, if only the wall clock says that the lease has expired."""
 
 
 async def renew_if_late(client: Client, decision: Decision, deadline: WaitDeadline) -> Decision:
@@ -51,36 +52,25 @@ async def release_if_lapsed(client: Client, decision: Decision, deadline: WaitDe
     return replace(decision, has_lapsed=True)
 
 
-async def resume_leases(
-    client: Client, listed: Sequence[types_pb2.Allocation], renewed_ids: Container[int]
-) -> tuple[list[types_pb2.Allocation], dict[int, float | None]]:
-    """Renew listed leases, which may be about to expire, unless the client already renews them.
-
-    Returns:
-        The allocations that are still live, and the loop time at which each new lease began, by ID.
-    """
-    resumed = [each for each in listed if each.lease_ttl_ms and each.id not in renewed_ids]
-    outcomes = await asyncio.gather(*(_resume(client, each) for each in resumed))
-    latest = {each.id: each for each in listed}
-    leased_at: dict[int, float | None] = {}
-    for old, (new, began_at) in zip(resumed, outcomes, strict=True):
-        latest.pop(old.id, None)
-        if new.state != new.STATE_ENDED:
-            latest[new.id] = new
-            leased_at[new.id] = began_at
-    return [latest[each] for each in sorted(latest)], leased_at
-
-
-async def _resume(
-    client: Client, allocation: types_pb2.Allocation
-) -> tuple[types_pb2.Allocation, float | None]:
-    sent_at = loop_time()
+async def try_renew_if_late(client: Client, decision: Decision) -> Decision:
+    """Like `renew_if_late`, but in an outage leave the renewal, and any warning, to the handle."""
     try:
-        return await _renew(client, allocation), sent_at
-    except (Unavailable, OutcomeUnknown):  # The handle reports an unconfirmed lease, and retries.
-        return allocation, sent_at - allocation.lease_ttl_ms / 1000
-    except RaftallocError:  # The handle reports this after its own renewal.
-        return allocation, None
+        return await renew_if_late(client, decision, WaitDeadline(client, 0))
+    except (Unavailable, OutcomeUnknown):
+        if decision.leased_at is not None:
+            return decision
+        return replace(decision, leased_at=min(map(estimate_lease_start, decision.allocations)))
+
+
+def estimate_lease_start(allocation: types_pb2.Allocation) -> float:
+    """Return the loop time at which a lease began, from its expiry and this machine's wall clock.
+
+    A clock that is ahead only brings the next renewal forward. One that is behind by less than two
+    thirds of the lease period still leaves that renewal in time.
+    """
+    ttl_s = allocation.lease_ttl_ms / 1000
+    remaining_s = (allocation.expires_ms - time.time_ns() // 10**6) / 1000
+    return loop_time() + min(max(remaining_s, FIRST_RENEWAL_S), ttl_s) - ttl_s
 
 
 def _may_be_late(decision: Decision) -> bool:
@@ -95,7 +85,8 @@ def _may_be_late(decision: Decision) -> bool:
 
 async def _renew_members(client: Client, decision: Decision) -> Decision:
     sent_at = loop_time()
-    members = await asyncio.gather(*(_renew(client, each) for each in decision.allocations))
+    with client._router.renewing(decision.allocations[0].lease_ttl_ms / 1000):
+        members = await asyncio.gather(*(_renew(client, each) for each in decision.allocations))
     return replace(decision, allocations=tuple(members), leased_at=sent_at)
 
 

@@ -162,8 +162,8 @@ class AllocationTracker:
 
     def report_if_ended(self) -> None:
         """Report the loss of a grant that ended before its handle was made."""
-        has_ended = self.message.state not in _LIVE_STATES
-        if has_ended and self.message.end_reason not in ("", *_MIGRATION_REASONS):
+        has_ended = self.message.state == types_pb2.Allocation.STATE_ENDED
+        if has_ended and self.message.end_reason not in _MIGRATION_REASONS:
             self._report_loss(self.message)
 
     def update(self, message: types_pb2.Allocation) -> None:

@@ -123,7 +123,10 @@ class Router:
 
     @contextmanager
     def renewing(self, ttl_s: float) -> Iterator[None]:
-        """Mark a lease's renewal. It concerns all calls, since it may share a batch or wait behind one."""
+        """Limit how long the client waits for a silent replica while the block renews a lease.
+
+        The limit applies to every call, because the renewal may share a batch with others, or wait behind one.
+        """
         renewal = object()
         self._patience_ends[renewal] = self._now() + RENEWAL_PATIENCE * ttl_s
         try:

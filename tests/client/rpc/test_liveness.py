@@ -6,12 +6,17 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, events_pb2, types_pb2, usage_pb2
 from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX
 from raftalloc.client.client import Client
+from raftalloc.client.handles.decision import Decision
+from raftalloc.client.handles.late_grants import renew_if_late
+from raftalloc.client.handles.waiting import renewals
+from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.rpc import liveness
 from raftalloc.errors import OutcomeUnknown, ReplicaFailed
 from tools.support.waiting import WAIT_TIMEOUT_S, until
@@ -296,6 +301,30 @@ def test_short_lease_leaves_a_silent_leader_that_has_been_slow(
                 response = await client.allocator.renew_in_background(request, ttl=ttl)
             assert response.index == 9
         await asyncio.gather(*earlier, return_exceptions=True)
+
+    run(scenario())
+
+
+async def renew_late_grant(client, member):
+    await renew_if_late(client, Decision((member,), None, 0), WaitDeadline(client, 0))
+
+
+async def renew_early_member(client, member):
+    with patch.object(renewals, "live_members", AsyncMock(return_value=[member])):
+        await renewals.WaitRenewals(client).renew_early_members(1, "a", 2, at_once=True)
+
+
+@pytest.mark.parametrize("renew", [renew_late_grant, renew_early_member])
+def test_grant_without_a_handle_leaves_a_silent_leader_too(run, replicas, monkeypatch, renew):
+    monkeypatch.setattr(liveness, "SLOW_RESPONSE_FACTOR", 1e9)
+
+    async def scenario():
+        async with after_a_silent_failover(replicas) as (client, old):
+            renewal = asyncio.create_task(renew(client, types_pb2.Allocation(lease_ttl_ms=2000)))
+            await until(lambda: client.faults)
+            renewal.cancel()
+            await asyncio.wait([renewal])
+            assert client.leader not in ("", old.address)
 
     run(scenario())
 

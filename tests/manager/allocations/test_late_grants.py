@@ -1,12 +1,15 @@
 """A lease that began long before its handle was made is renewed first, or reported as lost."""
 
 import asyncio
-from unittest.mock import AsyncMock
+import time
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from raftalloc import Unavailable
-from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.api.v1 import types_pb2
+from raftalloc.client.handles import late_grants
+from raftalloc.client.rpc.retry import loop_time
 from raftalloc.manager.acquire_options import build_message
 from tests.manager.allocations.site import POD, STEP, lose_first_reply
 from tools.support.waiting import until
@@ -63,35 +66,48 @@ def test_grant_that_arrives_after_a_lost_reply_is_not_reported_as_lost(on_site, 
     on_site(scenario)
 
 
-@pytest.mark.parametrize("keep_alive", [True, False])
-def test_only_a_listing_that_resumes_renews_at_once(on_site, keep_alive):
+def test_late_grant_is_returned_in_an_outage(on_site, monkeypatch):
     async def scenario(site):
-        granted = await leave_a_lease(site)
-        await (await site.start_process()).allocations_of(POD, keep_alive=keep_alive)
-        (current,) = await site.members()
-        assert (current.expires_ms > granted.expires_ms) == keep_alive
-
-    on_site(scenario)
-
-
-def test_allocation_that_ends_before_its_renewal_is_not_resumed(on_site, monkeypatch):
-    async def scenario(site):
-        granted = await leave_a_lease(site)
         process = await site.start_process()
-        allocator = process.client.allocator
-        renew = allocator.renew
-
-        async def renew_after_the_end(request):
-            await allocator.release(build_release_request(granted))
-            return await renew(request)
-
-        monkeypatch.setattr(allocator, "renew", renew_after_the_end)
-        assert await process.allocations_of(POD, keep_alive=True) == []
+        lose_first_reply(process, monkeypatch)
+        renew = AsyncMock(side_effect=Unavailable("no leader"))
+        monkeypatch.setattr(process.client.allocator, "renew", renew)
+        handle = await allocate(process, lease_ttl="1h")
+        assert renew.called
+        assert [each.id for each in await site.members()] == [handle.id]
 
     on_site(scenario)
 
 
-def test_lease_that_is_resumed_in_an_outage_is_unconfirmed_until_its_renewal(on_site, monkeypatch):
+def advance_wall_clock(monkeypatch, seconds):
+    clock = Mock(time_ns=lambda: time.time_ns() + seconds * 10**9)
+    monkeypatch.setattr(late_grants, "time", clock)
+
+
+@pytest.mark.parametrize("age_s", [1300, 3599, 7200])
+def test_resumed_lease_is_renewed_at_once_if_that_is_due(on_site, monkeypatch, age_s):
+    async def scenario(site):
+        await leave_a_lease(site)
+        advance_wall_clock(monkeypatch, age_s)
+        (handle,) = await (await site.start_process()).allocations_of(POD, keep_alive=True)
+        listed_expiry = handle.expires_at
+        await until(lambda: handle.expires_at > listed_expiry)
+        assert handle.lost is None
+
+    on_site(scenario)
+
+
+def test_clock_that_is_behind_does_not_postpone_the_start_of_a_lease(run, monkeypatch):
+    async def scenario():
+        expires_ms = time.time_ns() // 10**6 + 30_000
+        advance_wall_clock(monkeypatch, -3600)
+        lease = types_pb2.Allocation(lease_ttl_ms=30_000, expires_ms=expires_ms)
+        assert late_grants.estimate_lease_start(lease) <= loop_time()
+
+    run(scenario())
+
+
+def test_resumed_lease_is_unconfirmed_from_its_expiry_until_its_renewal(on_site, monkeypatch):
     async def scenario(site):
         await leave_a_lease(site)
         process = await site.start_process()
@@ -103,21 +119,11 @@ def test_lease_that_is_resumed_in_an_outage_is_unconfirmed_until_its_renewal(on_
             await recovered.wait()
             return await renew_in_background(*arguments, **options)
 
-        monkeypatch.setattr(allocator, "renew", AsyncMock(side_effect=Unavailable("no leader")))
         monkeypatch.setattr(allocator, "renew_in_background", renew_after_the_outage)
+        advance_wall_clock(monkeypatch, 3600)
         (handle,) = await process.allocations_of(POD, keep_alive=True)
         assert (await handle.wait_lost()).code == "LEASE_UNCONFIRMED"
         recovered.set()
         await until(lambda: handle.lost is None)
-
-    on_site(scenario)
-
-
-def test_viewer_can_list_without_the_permission_to_renew(on_site):
-    async def scenario(site):
-        granted = await leave_a_lease(site)
-        await site.use_role("viewer")
-        (handle,) = await (await site.start_process()).allocations_of(POD, keep_alive=True)
-        assert handle.id == granted.id
 
     on_site(scenario)

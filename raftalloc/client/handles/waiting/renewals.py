@@ -72,7 +72,7 @@ class WaitRenewals:
         renew = self._client.allocator.renew
         await asyncio.sleep(0 if at_once else renewal_interval(ttl_s))
         while True:
-            with suppress(RaftallocError):
+            with suppress(RaftallocError), self._client._router.renewing(ttl_s):
                 members = await live_members(self._client, request_id, agent_id)
                 await asyncio.gather(*map(renew, map(build_renew_request, members)))
             await asyncio.sleep(renewal_interval(ttl_s))
