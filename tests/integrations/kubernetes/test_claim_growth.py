@@ -6,13 +6,10 @@ import pytest
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.errors import InvalidRequest
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
-from raftalloc.integrations.kubernetes.model.naming import (
-    ALLOCATION_ANNOTATION,
-    DOMAIN,
-    SHARED_GPUS_ANNOTATION,
-)
+from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from tests.integrations.kubernetes.mocks import build_supervisor
 from tools.support.kubernetes import devices
@@ -108,30 +105,44 @@ def test_pod_that_leaves_during_a_refused_takeover_retains_no_allocation(view, r
     assert not view.allocations.retained
 
 
+LOST_HOLDER = {"id": 1, "state": Allocation.STATE_ENDED, "ended_ms": 20, "resources": {"gpu": 1000}}
+
+
 @pytest.mark.parametrize(
-    ("is_marked", "granted_gpus", "is_lost"),
-    [(True, 0, True), (False, 0, False), (True, 500, False)],
-    ids=["lost-holder", "upgrade", "correction"],
+    ("recorded_id", "difference", "is_lost"),
+    [
+        pytest.param(1, {}, True, id="lost"),
+        pytest.param(0, {}, False, id="upgrade"),
+        pytest.param(2, {}, False, id="correction"),
+        pytest.param(1, {"state": Allocation.STATE_LIVE}, False, id="live"),
+        pytest.param(1, {"ended_ms": 5}, False, id="earlier-use"),
+        pytest.param(1, {"resources": {"cpu": 1000}}, False, id="shrunk"),
+        pytest.param(1, {"agent_type": "other"}, False, id="other-namespace"),
+    ],
 )
 def test_refused_growth_after_a_restart_evicts_only_for_a_lost_holder(
-    view, run, is_marked, granted_gpus, is_lost
+    view, run, recorded_id, difference, is_lost
 ):
-    mark = {SHARED_GPUS_ANNOTATION: "true"} if is_marked else {}
     view.pods.store("team/payer", None)
+    claims = view.claims._claims
+    claims.store("team/shared", claims.items["team/shared"]._replace(holder_id=recorded_id))
     growth = ClaimGrowth(view, AsyncMock(), Mock())
-    add_sharer(view, "heir", {ALLOCATION_ANNOTATION: "2", **mark}, nodeName="node")
+    add_sharer(view, "heir", {ALLOCATION_ANNOTATION: "2"}, nodeName="node")
     heir = view.pods.items["team/heir"]
-    grant = Allocation(id=2, agent_id=heir.agent, resources={"gpu": granted_gpus})
-    view.client.allocator.get.return_value.allocation = grant
-    view.client.allocator.get_many.return_value = [grant]
+    grant = Allocation(id=2, agent_id=heir.agent, granted_ms=10, resources={"gpu": 500})
+    records = [Allocation(), Allocation(**LOST_HOLDER | difference), grant]
+    view.allocations.look_up = AsyncMock(side_effect=records.__getitem__)
+    view.client.allocator.get_many.side_effect = lambda ids: [grant] * len(ids)
     view.client.allocator.rebind.side_effect = InvalidRequest("resources", "refused")
-
-    async def scenario():
-        await growth.catch_up()
-        assert (growth.holders.lost_at(heir) is not None) == is_lost
-
-    run(scenario())
+    run(growth.catch_up())
+    assert (growth.holders.lost_at(heir) is not None) == is_lost
 
 
-def test_mark_is_outside_the_domain_in_which_older_controllers_reject_unknown_annotations():
-    assert not SHARED_GPUS_ANNOTATION.startswith(DOMAIN)
+@pytest.mark.parametrize(("status", "attempts"), [(0, 2), (403, 1)], ids=["outage", "forbidden"])
+def test_failure_to_record_a_holder_holds_up_no_pod(view, run, status, attempts):
+    view.api.patch.side_effect = ApiError(status, "failed")
+    holders = ClaimGrowth(view, AsyncMock(), Mock()).holders
+    holders.mark_paid(view.pods.items["team/payer"])
+    run(holders.record())
+    run(holders.record())
+    assert view.api.patch.call_count == attempts

@@ -2,11 +2,11 @@
 
 import pytest
 
-from raftalloc.integrations.kubernetes.model.naming import SHARED_GPUS_ANNOTATION
+from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import queue_job, terminating
 from tests.integrations.kubernetes.site import LIVE, WAITING, Site, cli
-from tools.support.kubernetes.devices import request, template
+from tools.support.kubernetes.devices import API, CLASSES, class_body, request, template
 from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -264,11 +264,57 @@ def test_holder_that_is_lost_during_a_restart_is_told_from_an_upgrade(site, gpus
     terminate(site, "a")
     site.remove("a")
     if is_upgrade:
-        annotations = {SHARED_GPUS_ANNOTATION: None}
-        site.plane.patch(f"{site.path}/pods/b", {"metadata": {"annotations": annotations}})
+        path = f"{API}/namespaces/{site.namespace}/resourceclaims/shared"
+        site.plane.patch(path, {"metadata": {"annotations": {ALLOCATION_ANNOTATION: None}}})
     site.system.start()
     eventually(lambda: site.events("b", "ResizeRejected") or site.events("b", "Evicted"))
     assert site.is_deleting("b") == (not is_upgrade)
+
+
+@pytest.mark.heavy
+def test_reserved_gpu_of_a_holder_that_is_lost_during_a_restart_is_not_used_twice(site, gpus):
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    gpus.reserve("gpu=1")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    start(site, "b", **shared)
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    site.system.kill_controller()
+    terminate(site, "a")
+    site.remove("a")
+    site.system.start()
+    assert "cannot take them over" in site.await_event("b", "Evicted")
+    assert gpus.charged() <= 1
+
+
+@pytest.mark.heavy
+def test_replacement_of_a_pod_that_could_not_be_charged_needs_quota(site, gpus):
+    shared = share_at_the_limit(site, gpus, "a")
+    start_from_a_reservation(site, gpus, "b", **shared)
+    gpus.limit(0)
+    terminate(site, "a")
+    site.remove("a")
+    site.await_event("b", "Evicted")
+    site.add_pod("replacement", **shared)
+    eventually(lambda: site.events("replacement", "Rejected") or not site.is_gated("replacement"))
+    assert site.is_gated("replacement")
+
+
+@pytest.mark.heavy
+def test_refused_correction_evicts_no_holder_after_a_restart(site, gpus):
+    gpus.add_node("A100", "A100")
+    gpus.limit(1)
+    gpus.create(CLASSES, class_body("odd", "device.driver.startsWith('gpu.nv')"))
+    claims = gpus.add_claim("shared", request()), gpus.add_template("odd", request(1, "odd"))
+    start_from_a_reservation(site, gpus, "b", **combine(*claims))
+    site.await_event("b", "ResizeRejected")
+    site.system.kill_controller()
+    site.plane.delete(f"{site.path}/events")
+    site.system.start()
+    eventually(lambda: site.is_deleting("b") or site.events("b", "ResizeRejected"))
+    assert not site.is_deleting("b")
 
 
 @pytest.mark.heavy

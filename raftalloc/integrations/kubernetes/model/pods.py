@@ -12,7 +12,6 @@ are granted together. Annotations request the resources of providers, such as an
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,6 +26,7 @@ from raftalloc.integrations.kubernetes.model import membership, naming, placemen
 from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, Charge
 from raftalloc.integrations.kubernetes.model.claims import ClaimReference, project_references
 from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
+from raftalloc.integrations.kubernetes.model.naming import parse_whole_number
 from raftalloc.integrations.kubernetes.model.node_filter import (
     NodeFilter,
     NodeSelector,
@@ -69,7 +69,6 @@ _OTHER_ANNOTATIONS: Final = (
     naming.UNTRACKED_ANNOTATION,
 )
 """The pod annotations in raftalloc's domain that do not request a resource."""
-_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _ANY_NODE: Final = NodeFilter(NodeSelector(), ())
 _CLOCK_SKEW_SECONDS: Final = 5
 _IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
@@ -160,7 +159,6 @@ class Pod:
         claims: Its resource claims.
         claim_nodes: The nodes on which those may be allocated.
         charge: Their part of `resources` and `requests`, which `caches.claims` adds.
-        shares_charged_gpus: Whether its named claims were charged for GPUs when it was ungated.
     """
 
     namespace: str
@@ -198,7 +196,6 @@ class Pod:
     claims: tuple[ClaimReference, ...]
     claim_nodes: NodeFilter
     charge: Charge
-    shares_charged_gpus: bool
 
     @property
     def key(self) -> str:
@@ -348,7 +345,6 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         claims=claims,
         claim_nodes=_project_filter(spec) if claims else _ANY_NODE,
         charge=NO_CHARGE,
-        shares_charged_gpus=naming.SHARED_GPUS_ANNOTATION in annotations,
     )
 
 
@@ -461,10 +457,6 @@ def _parse_group_size(group: str, annotations: Mapping[str, str]) -> int:
         )
         raise InvalidRequest(key, problem, f"use the number of pods, from 1 to {GROUP_SIZE_MAX}")
     return size
-
-
-def parse_whole_number(text: str) -> int:
-    return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
 
 
 def _required_terms(spec: Object) -> list[Object]:

@@ -27,7 +27,7 @@ _REVOKED_MAX: Final = 10_000
 
 
 class ClaimGaps:
-    """Tracks the open gaps and the void grants. `retry` repeats the takeovers of some pods.
+    """Tracks the open gaps and the void grants. `retry` repeats the takeovers of some pods, and makes any that are due.
 
     Attributes:
         claims_by_holder: The claims of each open gap, by the ID of the allocation whose end opened it.
@@ -94,7 +94,7 @@ class ClaimGaps:
         namespaces = {each.agent_type for each in rivals}
         self._revoked_ids.extend(each.id for each in rivals)
         if with_backlogs:
-            pending = filter(_may_await_gpus, allocations)
+            pending = filter(_awaits_gpus_or_is_gang, allocations)
             backlogs = [each for each in pending if each.agent_type in namespaces]
             await for_each(backlogs, self._end)
         await for_each(rivals, self._end)
@@ -132,7 +132,7 @@ def competes(allocation: Allocation, pod: Pod) -> bool:
     return allocation.agent_type == pod.namespace or allocation.node_id == pod.node
 
 
-def _may_await_gpus(allocation: Allocation) -> bool:
+def _awaits_gpus_or_is_gang(allocation: Allocation) -> bool:
     """Return whether a pending request may want GPUs. A gang lists only the amounts of its first role."""
     is_pending = allocation.state == Allocation.STATE_WAITING
     return is_pending and (GPU in allocation.resources or allocation.waiting_count > 1)

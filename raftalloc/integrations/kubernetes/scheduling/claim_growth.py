@@ -154,6 +154,7 @@ class ClaimGrowth:
         await self.gaps.close({claim for pod in users for claim in shared_claims(pod)})
 
     async def _retry(self, pods: Sequence[Pod]) -> None:
+        """Repeat some takeovers, and make any others that have become due."""
         self._grown.update(pod.key for pod in pods)
         await self._charge_grown()
 
@@ -165,6 +166,7 @@ class ClaimGrowth:
         except Exception:
             self._grown.update(keys)
             raise
+        await self.holders.record()  # Before a reconciliation releases the previous holders.
 
     async def _charge(self, key: str) -> None:
         """Give a pod's allocation the GPUs that it lacks, or else leave those with their holder."""
@@ -182,11 +184,12 @@ class ClaimGrowth:
         if missing <= 0:
             self.holders.mark_paid(pod)
             return
-        self.holders.discover(pod)
+        await self.holders.recall(pod, allocation)
         is_enlarged = await self._enlarge(pod, allocation)
         await self._read_previous_holders(pod)  # One may have ended during the takeover.
         if is_enlarged:
             self.holders.mark_paid(pod)
+            view.claims.set_unpaid(pod, is_unpaid=False)
         elif shared_claims(pod):  # The supervisor retries any other growth, and reports it.
             self.holders.add_dependent(pod, missing)
             if view.pods.items.get(key) != cached:  # It changed or left during the takeover.

@@ -2,6 +2,7 @@
 
 That *holder* is normally the allocation of the claim's payer (see `caches.claims`). When the payer changes,
 the old holder keeps the GPUs until the new payer's allocation has them, even after its own pod has ended.
+The claim's annotation names the holder, so that the controller knows it after a restart, even if it has ended.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
-from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
+from raftalloc.integrations.kubernetes.runtime.workqueue import for_each, monotonic
+from raftalloc.integrations.kubernetes.writes import claim_actions
+from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,20 +23,19 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
+_log = get_logger(__name__)
+
 
 @dataclass(slots=True)
 class Holder:
     """An allocation that holds the GPUs of a shared claim, or was the last to hold them.
 
     Attributes:
-        allocation_id: Its ID, or 0 if it has ended unseen, as before the controller's start.
         ended_at: The event loop time at which its end was noticed, or None.
-        is_discovered: Whether it was found after a restart, so that it may hold another claim instead.
     """
 
     allocation_id: int
     ended_at: float | None = None
-    is_discovered: bool = False
 
 
 class ClaimHolders:
@@ -45,6 +48,8 @@ class ClaimHolders:
         self._view = view
         self._reconcile = reconcile
         self._by_claim: dict[str, Holder] = {}
+        self._unrecorded: dict[str, int] = {}
+        """The ID of each holder that its claim's annotation does not name yet, by claim."""
         self._dependents: dict[str, tuple[Pod, int]] = {}
         """Each payer whose takeover was refused, and the GPUs that its allocation lacks, by key."""
 
@@ -75,10 +80,7 @@ class ClaimHolders:
         needed = 0
         for pod, missing in self._dependents.values():
             claims = self._claims_held_for(pod, allocation)
-            if any(self._by_claim[claim].is_discovered for claim in claims):
-                needed += missing
-            else:
-                needed += min(missing, self._view.claims.count_gpus(pod, claims))
+            needed += min(missing, self._view.claims.count_gpus(pod, claims))
         return min(needed, allocation.resources.get(GPU, 0))
 
     def _claims_held_for(self, pod: Pod, allocation: Allocation) -> set[str]:
@@ -99,8 +101,14 @@ class ClaimHolders:
 
     def mark_paid(self, pod: Pod) -> None:
         """Note that a pod's allocation has the GPUs of the claims for which it is the payer."""
+        claims = self._view.claims
         for claim in self._paid_claims(pod):
+            known = self._by_claim.get(claim)
+            # The cache may not show the latest annotation yet.
+            previous_id = known.allocation_id if known else claims.recorded_holder_id(claim)
             self._by_claim[claim] = Holder(pod.allocation_id)
+            if previous_id != pod.allocation_id and claims.count_gpus(pod, {claim}):
+                self._unrecorded[claim] = pod.allocation_id
 
     def mark_ended(self, allocation_id: int) -> set[str]:
         """Note the end of an allocation, and return the claims that it held until then."""
@@ -114,20 +122,7 @@ class ClaimHolders:
     def add_dependent(self, pod: Pod, missing: int) -> None:
         """Note that a takeover was refused. The pod's allocation lacks `missing` GPUs."""
         self._dependents[pod.key] = (pod, missing)
-        for claim in self._find_lost_claims(pod, missing):
-            self._by_claim[claim] = Holder(0, ended_at=monotonic())
         self._on_dependency_change(pod)
-
-    def _find_lost_claims(self, pod: Pod, missing: int) -> list[str]:
-        """Return the claims that were charged when a pod was admitted, and now have no holder.
-
-        No pod is evicted for a claim that was never counted, or that only got more GPUs than expected.
-        """
-        if not pod.shares_charged_gpus:
-            return []
-        unknown = (claim for claim in self._paid_claims(pod) if claim not in self._by_claim)
-        count_gpus = self._view.claims.count_gpus
-        return [claim for claim in unknown if 0 < count_gpus(pod, {claim}) <= missing]
 
     def remove_dependent(self, key: str) -> bool:
         """Forget a refused takeover, and return whether there was one."""
@@ -143,28 +138,32 @@ class ClaimHolders:
             if not self._view.claims.has_managed_payer(claim):
                 self._by_claim.pop(claim, None)
 
-    def discover(self, pod: Pod) -> None:
-        """Find the holders of a payer's claims after a restart: allocations with GPUs to spare on its node."""
-        unknown = [claim for claim in self._paid_claims(pod) if claim not in self._by_claim]
-        nearby = self._view.allocations.on(pod.node) if unknown and pod.node else []
-        candidates = [each.id for each in nearby if self._may_hold(each, pod)]
-        for claim in unknown if candidates else ():
-            known_ids = {holder.allocation_id for holder in self._by_claim.values()}
-            allocation_id = min(candidates, key=known_ids.__contains__)
-            self._by_claim[claim] = Holder(allocation_id, is_discovered=True)
+    async def recall(self, pod: Pod, allocation: Allocation) -> None:
+        """Look up the unknown holders of a payer's claims in their annotations, as after a restart."""
+        for claim in self._paid_claims(pod):
+            if claim not in self._by_claim:
+                holder_id = self._view.claims.recorded_holder_id(claim)
+                holder = await self._view.allocations.look_up(holder_id)
+                if _may_have_held_for(holder, allocation):
+                    self._by_claim.setdefault(claim, Holder(holder.id))
 
-    def _may_hold(self, allocation: Allocation, payer: Pod) -> bool:
-        is_live = allocation.state == Allocation.STATE_LIVE
-        if not (
-            is_live and GPU in allocation.resources and allocation.agent_type == payer.namespace
-        ):
-            return False
-        for pod in self._view.pods.items.values():
-            if pod.owns(allocation) and not pod.has_succeeded:
-                return allocation.resources[GPU] > pod.resources.get(GPU, 0)
-            if pod.agent == allocation.agent_id and not pod.has_succeeded:
-                return False  # The pod is about to start with it, or has lost its annotation.
-        return True
+    async def record(self) -> None:
+        """Write the new holders to their claims. After a transient error, the next call tries again."""
+        await for_each(list(self._unrecorded), self._record)
+
+    async def _record(self, claim: str) -> None:
+        holder_id = self._unrecorded.pop(claim)
+        try:
+            await claim_actions.annotate(self._view.api, claim, holder_id)
+        except ApiError as error:
+            if error.is_transient:
+                self._unrecorded.setdefault(claim, holder_id)
+            _log.warning(
+                "a shared claim may lose its charge if the controller restarts",
+                claim=claim,
+                error=str(error),
+                remedy="allow the controller to patch resourceclaims in resource.k8s.io/v1",
+            )
 
     def _paid_claims(self, pod: Pod) -> list[str]:
         claims = self._view.claims
@@ -182,3 +181,15 @@ def shared_claims(pod: Pod) -> set[str]:
     if not (pod.charge.resources[GPU] or pod.charge.relies_on_payer):
         return set()
     return {reference.claim for reference in pod.claims if not reference.template}
+
+
+def _may_have_held_for(holder: Allocation, allocation: Allocation) -> bool:
+    """Return whether a recorded holder had GPUs during the life of a payer's allocation.
+
+    An annotation outlives the claim's pods, and any user can edit it.
+    """
+    owners = {(each.workflow_id, each.agent_type) for each in (holder, allocation)}
+    has_ended_earlier = (
+        holder.state == Allocation.STATE_ENDED and holder.ended_ms < allocation.granted_ms
+    )
+    return len(owners) == 1 and GPU in holder.resources and not has_ended_earlier

@@ -44,7 +44,6 @@ from raftalloc.integrations.kubernetes.scheduling.causes import (
     find_unadvertised_resource,
     find_unmatched_selector,
 )
-from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
@@ -407,12 +406,8 @@ class Requester:
         affinity = await self._affinity.build(pod, allocation, barred_nodes)
         if not self._supervisor.claim_growth.admit(pod, allocation.id):
             return  # The change to the pod's charge starts another reconciliation.
-        # In a group's own copies, only one member shows each claim's charge.
-        shares_gpus = bool(shared_claims(self._view.pods.items.get(pod.key, pod)))
         try:
-            is_written = await pod_actions.ungate(
-                self._view.api, pod, allocation, affinity, shares_gpus=shares_gpus
-            )
+            is_written = await pod_actions.ungate(self._view.api, pod, allocation, affinity)
         except ApiError as error:
             if error.status not in _POLICY_ERRORS:
                 raise

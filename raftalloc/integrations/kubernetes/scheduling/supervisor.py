@@ -151,6 +151,8 @@ class Supervisor:
             lost_at = holders.lost_at(pod)
             if lost_at is not None and not pod.is_deleting:
                 return await self._evict_unpaid(pod, lost_at)
+            if lost_at is not None:
+                self._view.claims.set_unpaid(pod, is_unpaid=True)
             return await self._check(holders.as_charged(pod, current), current)
 
     async def _evict_unpaid(self, pod: Pod, lost_at: float) -> float | None:
@@ -159,10 +161,12 @@ class Supervisor:
         if remaining > 0:
             return remaining
         message = (
-            "No allocation holds the GPUs of a shared claim any more, "
+            "The allocation that held the GPUs of a shared claim has ended, "
             f"and allocation {pod.allocation_id} cannot take them over"
         )
-        return await self._evict(pod, "Evicted", message)
+        delay = await self._evict(pod, "Evicted", message)
+        self._view.claims.set_unpaid(pod, is_unpaid=True)  # Its replacement needs quota.
+        return delay
 
     async def _check(self, pod: Pod, allocation: Allocation) -> float | None:
         if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.

@@ -22,17 +22,12 @@ _CHANGED: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
 _FINISHED: Final = ("Succeeded", "Failed")
 
 
-async def ungate(
-    api: Api, pod: Pod, allocation: Allocation, affinity: Object, *, shares_gpus: bool = False
-) -> bool:
+async def ungate(api: Api, pod: Pod, allocation: Allocation, affinity: Object) -> bool:
     """Set a pod's node affinity and remove the gate. Return False if the pod changed."""
     spec: Object = {"schedulingGates": [{"$patch": "delete", "name": naming.GATE}]}
     if affinity:
         spec["affinity"] = {"nodeAffinity": affinity}
-    annotations: dict[str, str | None] = {**_annotations(allocation)}
-    if shares_gpus != pod.shares_charged_gpus:  # A copy of another pod may have the mark.
-        annotations[naming.SHARED_GPUS_ANNOTATION] = "true" if shares_gpus else None
-    metadata = {"resourceVersion": pod.version, "annotations": annotations}
+    metadata = {"resourceVersion": pod.version, "annotations": _annotations(allocation)}
     patch = {"metadata": metadata, "spec": spec}
     return await unless_changed(api.patch(PODS.path(pod.namespace, pod.name), patch))
 
