@@ -177,7 +177,7 @@ class AllocationMixin(ManagerBase):
 
         Returns:
             The allocation. A rejection does not raise: the result is falsy, and `reason` and
-            `refusal` give the cause. A grant that ended before its reply arrived has `lost` set.
+            `refusal` give the cause. If the lease expired before the reply arrived, `lost` is set.
 
         Raises:
             OutcomeUnknown: The request may have been granted. With an `idempotency_key`, that grant

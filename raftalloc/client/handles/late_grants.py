@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 RENEWALS_MAX: Final = 3
 """A renewal can be late too. If all are, the handle reports an unconfirmed lease."""
-FIRST_RENEWAL_S: Final = 0.5
-"""The time that a renewal gets before a warning, if only the wall clock says that the lease has expired."""
+ESTIMATED_REMAINDER_MIN: Final = 1 / 3
+"""The least fraction of a lease that is assumed to be left, so that a wrong wall clock causes no warning."""
 
 
 async def renew_if_late(client: Client, decision: Decision, deadline: WaitDeadline) -> Decision:
@@ -65,12 +65,12 @@ async def try_renew_if_late(client: Client, decision: Decision) -> Decision:
 def estimate_lease_start(allocation: types_pb2.Allocation) -> float:
     """Return the loop time at which a lease began, from its expiry and this machine's wall clock.
 
-    A clock that is ahead only brings the next renewal forward. One that is behind by less than two
-    thirds of the lease period still leaves that renewal in time.
+    A clock that is ahead brings the next renewal forward. One that is behind by less than two thirds
+    of the lease period still leaves that renewal in time.
     """
     ttl_s = allocation.lease_ttl_ms / 1000
     remaining_s = (allocation.expires_ms - time.time_ns() // 10**6) / 1000
-    return loop_time() + min(max(remaining_s, FIRST_RENEWAL_S), ttl_s) - ttl_s
+    return loop_time() + min(max(remaining_s, ESTIMATED_REMAINDER_MIN * ttl_s), ttl_s) - ttl_s
 
 
 def _may_be_late(decision: Decision) -> bool:

@@ -40,7 +40,7 @@ STAY_S_MAX: Final = 90.0
 OTHER_CLUSTER_S: Final = 5.0
 """How long an address is believed to lead to another cluster."""
 RENEWAL_PATIENCE: Final = 0.25
-"""The part of a lease for which its renewal accepts silence, however slow the replica has been."""
+"""The fraction of a lease period for which its renewal waits before the client looks for another leader."""
 ADDRESSES_MAX: Final = 32
 """Number of transports at which the oldest one to a former member is closed."""
 
@@ -118,7 +118,7 @@ class Router:
 
     @property
     def patient_until(self) -> float:
-        """The time from which a renewal needs the client to look for another leader."""
+        """The earliest time at which a renewal in flight has waited for too long, or infinity."""
         return min(self._patience_ends.values(), default=math.inf)
 
     @contextmanager

@@ -9,7 +9,6 @@ import pytest
 from raftalloc import Unavailable
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.handles import late_grants
-from raftalloc.client.rpc.retry import loop_time
 from raftalloc.manager.acquire_options import build_message
 from tests.manager.allocations.site import POD, STEP, lose_first_reply
 from tools.support.waiting import until
@@ -97,17 +96,15 @@ def test_resumed_lease_is_renewed_at_once_if_that_is_due(on_site, monkeypatch, a
     on_site(scenario)
 
 
-def test_clock_that_is_behind_does_not_postpone_the_start_of_a_lease(run, monkeypatch):
-    async def scenario():
-        expires_ms = time.time_ns() // 10**6 + 30_000
-        advance_wall_clock(monkeypatch, -3600)
-        lease = types_pb2.Allocation(lease_ttl_ms=30_000, expires_ms=expires_ms)
-        assert late_grants.estimate_lease_start(lease) <= loop_time()
-
-    run(scenario())
+@pytest.mark.parametrize(("skew_s", "age_s"), [(-3600, 0), (3600, 20)])
+def test_wrong_clock_gives_a_lease_a_bounded_age(monkeypatch, skew_s, age_s):
+    lease = types_pb2.Allocation(lease_ttl_ms=30_000, expires_ms=time.time_ns() // 10**6 + 30_000)
+    advance_wall_clock(monkeypatch, skew_s)
+    monkeypatch.setattr(late_grants, "loop_time", lambda: 100)
+    assert late_grants.estimate_lease_start(lease) == pytest.approx(100 - age_s)
 
 
-def test_resumed_lease_is_unconfirmed_from_its_expiry_until_its_renewal(on_site, monkeypatch):
+def test_resumed_lease_is_unconfirmed_until_its_overdue_renewal(on_site, monkeypatch):
     async def scenario(site):
         await leave_a_lease(site)
         process = await site.start_process()
@@ -121,6 +118,7 @@ def test_resumed_lease_is_unconfirmed_from_its_expiry_until_its_renewal(on_site,
 
         monkeypatch.setattr(allocator, "renew_in_background", renew_after_the_outage)
         advance_wall_clock(monkeypatch, 3600)
+        monkeypatch.setattr(late_grants, "ESTIMATED_REMAINDER_MIN", 0)
         (handle,) = await process.allocations_of(POD, keep_alive=True)
         assert (await handle.wait_lost()).code == "LEASE_UNCONFIRMED"
         recovered.set()
