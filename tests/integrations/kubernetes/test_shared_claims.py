@@ -267,7 +267,7 @@ def test_holder_that_is_lost_during_a_restart_is_told_from_an_upgrade(site, gpus
         path = f"{API}/namespaces/{site.namespace}/resourceclaims/shared"
         site.plane.patch(path, {"metadata": {"annotations": {ALLOCATION_ANNOTATION: None}}})
     site.system.start()
-    eventually(lambda: site.events("b", "ResizeRejected") or site.events("b", "Evicted"))
+    eventually(lambda: gpus.charged() or site.events("b", "Evicted"))
     assert site.is_deleting("b") == (not is_upgrade)
 
 
@@ -302,19 +302,32 @@ def test_replacement_of_a_pod_that_could_not_be_charged_needs_quota(site, gpus):
     assert site.is_gated("replacement")
 
 
-@pytest.mark.heavy
-def test_refused_correction_evicts_no_holder_after_a_restart(site, gpus):
+@pytest.mark.parametrize(
+    "form",
+    ["template", *(pytest.param(each, marks=pytest.mark.heavy) for each in ("named", "both"))],
+)
+def test_draw_is_charged_beyond_its_quota_through_a_restart_and_until_it_ends(site, gpus, form):
     gpus.add_node("A100", "A100")
-    gpus.limit(1)
     gpus.create(CLASSES, class_body("odd", "device.driver.startsWith('gpu.nv')"))
-    claims = gpus.add_claim("shared", request()), gpus.add_template("odd", request(1, "odd"))
+    add_odd = gpus.add_claim if form == "named" else gpus.add_template
+    claims = [add_odd("odd", request(1, "odd"))]
+    if form == "both":
+        claims.append(gpus.add_claim("shared", request()))
+    gpus.limit(len(claims) - 1)
     start_from_a_reservation(site, gpus, "b", **combine(*claims))
-    site.await_event("b", "ResizeRejected")
+    gpus.await_charge(len(claims))
+    before = site.allocations()
     site.system.kill_controller()
-    site.plane.delete(f"{site.path}/events")
     site.system.start()
-    eventually(lambda: site.is_deleting("b") or site.events("b", "ResizeRejected"))
+    start(site, "without-gpu")
+    site.remove("without-gpu")
+    eventually(lambda: site.allocations() == before)
     assert not site.is_deleting("b")
+    if form == "template":  # It is stuck terminating.
+        site.plane.delete(f"{site.path}/pods/b", gracePeriodSeconds=1)
+    else:
+        site.remove("b")
+    eventually(lambda: not site.allocations())
 
 
 @pytest.mark.heavy

@@ -3,6 +3,9 @@
 A pod's charge grows when it takes over a shared claim, when an unknown class turns out to give GPUs, and
 when it was started by a controller that did not count claims. If raftalloc refuses a takeover, the GPUs
 stay with their holder (see `claim_holders`). If that holder ends first, see `claim_gaps`.
+
+A draw from a reservation cannot grow beyond a quota. If no allocation holds the GPUs that it lacks, a second
+allocation, the *supplement*, becomes their holder.
 """
 
 from __future__ import annotations
@@ -15,11 +18,14 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.integrations.kubernetes.model.naming import supplement_agent
 from raftalloc.integrations.kubernetes.model.pods import is_provided
+from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
 from raftalloc.integrations.kubernetes.scheduling.claim_gaps import ClaimGaps, competes
 from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
+from raftalloc.integrations.kubernetes.scheduling.recharge import build_smallest_request
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -96,8 +102,12 @@ class ClaimGrowth:
             self._grown.add(key)
 
     def _on_allocation(self, allocation: Allocation) -> None:
-        is_relevant = GPU in allocation.resources or allocation.id in self._sharers
-        if not is_relevant or self._view.allocations.get(allocation.id):
+        if self._view.allocations.get(allocation.id):
+            return
+        for pod in self.holders.dependents:
+            if pod.allocation_id == allocation.id:
+                self._grown.add(pod.key)  # Its supplement must end too.
+        if not (GPU in allocation.resources or allocation.id in self._sharers):
             return
         self._on_ended(allocation.id)
         for pod in self.holders.unpaid:
@@ -190,7 +200,10 @@ class ClaimGrowth:
         if is_enlarged:
             self.holders.mark_paid(pod)
             view.claims.set_unpaid(pod, is_unpaid=False)
-        elif shared_claims(pod):  # The supervisor retries any other growth, and reports it.
+        # The supervisor retries any other growth, and reports it.
+        elif shared_claims(pod) or allocation.reservation_id:
+            if allocation.reservation_id and not self.holders.previous(pod):
+                await self._supplement(pod, missing)
             self.holders.add_dependent(pod, missing)
             if view.pods.items.get(key) != cached:  # It changed or left during the takeover.
                 self._grown.add(key)
@@ -208,6 +221,21 @@ class ClaimGrowth:
         except (Forbidden, InvalidRequest, Rejected):
             return False
         return True
+
+    async def _supplement(self, pod: Pod, missing: int) -> None:
+        """Try to charge a bound pod's missing GPUs to a new holder. A reconciliation releases an unused one."""
+        view = self._view
+        if view.pins_pods or not pod.node:
+            return
+        agent = supplement_agent(pod.namespace, pod.name, pod.uid)
+        with suppress(Forbidden, InvalidRequest, Rejected):
+            grants: Sequence[Allocation] = await view.allocations.read(agent)
+            if not grants:
+                request = build_smallest_request(view, pod, agent)
+                grants = (await view.client.allocator.allocate(request)).granted.allocations
+            for grant in grants:
+                await rebind(view, grant, pod.node, {POD_SLOTS: 1, GPU: missing})
+                self.holders.mark_supplemented(pod, grant.id)
 
     async def _may_exceed_quota(self, pod: Pod, allocation: Allocation) -> bool:
         """Return whether the quota that a growth takes is given back by the previous holders or void grants.

@@ -56,19 +56,28 @@ class ClaimHolders:
     @property
     def retained_ids(self) -> set[int]:
         """The IDs of the live allocations that must keep GPUs for the pod of another."""
-        holders = (holder for pod, _ in self._dependents.values() for holder in self.previous(pod))
+        holders = (holder for pod in self.dependents for holder in self.previous(pod))
         return {holder.allocation_id for holder in holders if holder.ended_at is None}
+
+    @property
+    def dependents(self) -> list[Pod]:
+        """The payers whose takeover was refused."""
+        return [pod for pod, _ in self._dependents.values()]
 
     @property
     def unpaid(self) -> list[Pod]:
         """The payers whose takeover was refused, and whose GPUs no allocation holds."""
-        pods = (pod for pod, _ in self._dependents.values())
+        pods = self.dependents
         return [pod for pod in pods if not self.previous(pod) or self.lost_at(pod) is not None]
 
     def previous(self, pod: Pod) -> list[Holder]:
         """Return the holders from which a payer has yet to take its claims over."""
-        holders = filter(None, map(self._by_claim.get, shared_claims(pod)))
+        holders = filter(None, map(self._by_claim.get, _gpu_claims(pod)))
         return [holder for holder in holders if holder.allocation_id != pod.allocation_id]
+
+    def depends_on_holder(self, pod: Pod) -> bool:
+        """Return whether another allocation holds some of a payer's GPUs, or did until it ended."""
+        return pod.key in self._dependents and bool(self.previous(pod))
 
     def lost_at(self, pod: Pod) -> float | None:
         """Return when a holder on which a pod depends was found to have ended, or None."""
@@ -86,13 +95,12 @@ class ClaimHolders:
     def _claims_held_for(self, pod: Pod, allocation: Allocation) -> set[str]:
         if pod.allocation_id == allocation.id:
             return set()
-        known = shared_claims(pod) & self._by_claim.keys()
+        known = _gpu_claims(pod) & self._by_claim.keys()
         return {claim for claim in known if self._by_claim[claim].allocation_id == allocation.id}
 
     def as_charged(self, pod: Pod, allocation: Allocation) -> Pod:
         """Return a pod with the GPUs that its allocation should have while a takeover is refused."""
-        is_dependent = pod.key in self._dependents and self.previous(pod)
-        if not (is_dependent or self.retained_gpus(allocation)):
+        if not (self.depends_on_holder(pod) or self.retained_gpus(allocation)):
             return pod
         resources = {kind: amount for kind, amount in pod.resources.items() if kind != GPU}
         if GPU in allocation.resources:
@@ -101,14 +109,28 @@ class ClaimHolders:
 
     def mark_paid(self, pod: Pod) -> None:
         """Note that a pod's allocation has the GPUs of the claims for which it is the payer."""
-        claims = self._view.claims
+        shared = shared_claims(pod)
         for claim in self._paid_claims(pod):
-            known = self._by_claim.get(claim)
-            # The cache may not show the latest annotation yet.
-            previous_id = known.allocation_id if known else claims.recorded_holder_id(claim)
-            self._by_claim[claim] = Holder(pod.allocation_id)
-            if previous_id != pod.allocation_id and claims.count_gpus(pod, {claim}):
-                self._unrecorded[claim] = pod.allocation_id
+            if claim in shared:
+                self._set_holder(pod, claim, pod.allocation_id)
+            else:
+                self._by_claim.pop(claim, None)
+
+    def mark_supplemented(self, pod: Pod, supplement_id: int) -> None:
+        """Note that a supplement has the GPUs that a payer's allocation lacks."""
+        claims = self._paid_claims(pod)
+        unheld = [claim for claim in claims if claim not in self._by_claim]
+        for claim in unheld if self._view.claims.count_gpus(pod, unheld) else claims:
+            self._set_holder(pod, claim, supplement_id)
+
+    def _set_holder(self, pod: Pod, claim: str, allocation_id: int) -> None:
+        claims = self._view.claims
+        known = self._by_claim.get(claim)
+        # The cache may not show the latest annotation yet.
+        previous_id = known.allocation_id if known else claims.recorded_holder_id(claim)
+        self._by_claim[claim] = Holder(allocation_id)
+        if previous_id != allocation_id and claims.count_gpus(pod, {claim}):
+            self._unrecorded[claim] = allocation_id
 
     def mark_ended(self, allocation_id: int) -> set[str]:
         """Note the end of an allocation, and return the claims that it held until then."""
@@ -167,7 +189,7 @@ class ClaimHolders:
 
     def _paid_claims(self, pod: Pod) -> list[str]:
         claims = self._view.claims
-        return [claim for claim in sorted(shared_claims(pod)) if claims.is_payer(pod, claim)]
+        return [claim for claim in sorted(_gpu_claims(pod)) if claims.is_payer(pod, claim)]
 
     def _on_dependency_change(self, pod: Pod) -> None:
         self._view.allocations.retained = self.retained_ids
@@ -181,6 +203,12 @@ def shared_claims(pod: Pod) -> set[str]:
     if not (pod.charge.resources[GPU] or pod.charge.relies_on_payer):
         return set()
     return {reference.claim for reference in pod.claims if not reference.template}
+
+
+def _gpu_claims(pod: Pod) -> set[str]:
+    """Like `shared_claims`, but with the claims from templates, which only a supplement can hold for it."""
+    generated = (each.claim for each in pod.claims if each.template and each.claim)
+    return shared_claims(pod).union(generated if pod.charge.resources[GPU] else ())
 
 
 def _may_have_held_for(holder: Allocation, allocation: Allocation) -> bool:

@@ -90,7 +90,9 @@ class Recharger:
         for request in requests:
             if request.state == Allocation.STATE_WAITING:
                 await self._allocations.end(request)
-        response = await view.client.allocator.allocate(self._build_request(pod))
+        response = await view.client.allocator.allocate(
+            build_smallest_request(view, pod, pod.agent)
+        )
         if response.rejected.code == AGENT_BUSY:
             return ""  # It has been charged, and `Supervisor.restore_annotations` does the rest.
         if response.HasField("rejected"):
@@ -108,22 +110,24 @@ class Recharger:
             await pod_actions.annotate(view.api, pod, allocation)
         return ""
 
-    def _build_request(self, pod: Pod) -> AllocateRequest:
-        cluster = self._view.cluster
-        return AllocateRequest(
-            agent_id=pod.agent,
-            agent_type=pod.namespace,
-            workflow_id=cluster,
-            priority=self._view.jobs.labelled_priority(pod) or priority_class(pod.rank),
-            resources={POD_SLOTS: 1},
-            constraints=[
-                Constraint(key=CLUSTER_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=[cluster])
-            ],
-            duration_ms=pod.duration_ms,
-            terms=Terms(
-                exclusive=True,
-                await_release=True,
-                unplaced=True,
-                subpriority=subpriority(pod.rank),
-            ),
-        )
+
+def build_smallest_request(view: View, pod: Pod, agent: str) -> AllocateRequest:
+    """Return a request that needs no node, and whose grant a move can then enlarge beyond the quota."""
+    cluster = view.cluster
+    return AllocateRequest(
+        agent_id=agent,
+        agent_type=pod.namespace,
+        workflow_id=cluster,
+        priority=view.jobs.labelled_priority(pod) or priority_class(pod.rank),
+        resources={POD_SLOTS: 1},
+        constraints=[
+            Constraint(key=CLUSTER_ATTRIBUTE, operator=Constraint.OPERATOR_IN, values=[cluster])
+        ],
+        duration_ms=pod.duration_ms,
+        terms=Terms(
+            exclusive=True,
+            await_release=True,
+            unplaced=True,
+            subpriority=subpriority(pod.rank),
+        ),
+    )

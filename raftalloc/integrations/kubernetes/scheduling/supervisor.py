@@ -137,7 +137,9 @@ class Supervisor:
         is_in_step = pod.node in ("", allocation.node_id) and pod.resources == dict(
             allocation.resources
         )
-        if is_in_step or all(claim.template for claim in pod.claims):
+        holders = self.claim_growth.holders
+        may_share = not all(claim.template for claim in pod.claims)
+        if is_in_step or not (may_share or holders.depends_on_holder(pod)):
             return await self._check(pod, allocation)
         # A move or resize from stale values could undo a takeover, and leave a shared claim unpaid.
         async with self.claim_growth.paused():
@@ -147,7 +149,6 @@ class Supervisor:
                 return CATCH_UP_SECONDS
             if self.claim_growth.is_behind:
                 return CATCH_UP_SECONDS
-            holders = self.claim_growth.holders
             lost_at = holders.lost_at(pod)
             if lost_at is not None and not pod.is_deleting:
                 return await self._evict_unpaid(pod, lost_at)
@@ -161,7 +162,7 @@ class Supervisor:
         if remaining > 0:
             return remaining
         message = (
-            "The allocation that held the GPUs of a shared claim has ended, "
+            "The allocation that held the GPUs of a claim has ended, "
             f"and allocation {pod.allocation_id} cannot take them over"
         )
         delay = await self._evict(pod, "Evicted", message)
