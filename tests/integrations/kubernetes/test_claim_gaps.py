@@ -60,8 +60,8 @@ def build_grant(number, **fields):
     return Allocation(resources={"gpu": 1000}, **fields)
 
 
-def close_gap(run, cluster, pods=()):
-    """Close the gap before a controller's start, and return whether the heir got the GPU."""
+def build_gaps(cluster, pods=()):
+    """Return the gaps of a controller that is starting, and holders in which the heir is unpaid."""
     holders = SimpleNamespace(unpaid=[HEIR])
 
     async def retry(_pods):
@@ -71,8 +71,24 @@ def close_gap(run, cluster, pods=()):
     view = Mock(allocations=cluster)
     view.pods.items = dict(enumerate([HEIR, *pods]))
     view.occupancy.pods_by_allocation = {}
-    run(ClaimGaps(view, holders, retry).close({CLAIM}))
+    return ClaimGaps(view, holders, retry), holders
+
+
+def close_gap(run, cluster, pods=()):
+    """Deal with the gap before a controller's start, and return whether the heir got the GPU."""
+    gaps, holders = build_gaps(cluster, pods)
+    run(gaps.close({CLAIM}))
+    run(gaps.void_grants())
     return not holders.unpaid
+
+
+@pytest.mark.parametrize(("reservation_id", "is_ended"), [(0, False), (7, True)])
+def test_only_draws_are_ended_before_claims_may_exceed_their_quotas(run, reservation_id, is_ended):
+    cluster = OneGpu()
+    cluster.grant = build_grant(8, reservation_id=reservation_id)
+    gaps, _ = build_gaps(cluster)
+    run(gaps.close({CLAIM}))
+    assert (cluster.grant is None) == is_ended
 
 
 @pytest.mark.parametrize("fields", [SINGLE, MIXED_GANG], ids=["pods", "mixed-gangs"])
@@ -84,7 +100,7 @@ def test_takeover_passes_any_backlogs_in_one_round_for_each(run, namespace_count
             cluster.submit(f"rival-{number}", fields)
     cluster.grant_next()
     assert close_gap(run, cluster)
-    assert cluster.reads <= namespace_count + 3
+    assert cluster.reads <= namespace_count + 4  # One read is the search for draws.
 
 
 def test_pod_without_gpus_keeps_its_place(run):

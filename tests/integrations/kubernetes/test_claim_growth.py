@@ -6,7 +6,6 @@ import pytest
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.errors import InvalidRequest
-from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId
 from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
@@ -46,6 +45,7 @@ def test_pod_is_not_ungated_once_its_payer_has_left(view):
 
 def test_pod_that_is_being_ungated_takes_the_charge_over(view, run):
     growth = ClaimGrowth(view, AsyncMock(), Mock())
+    run(growth.catch_up())  # This closes the gap before the start.
     joiner = view.pods.items["team/joiner"]
     grant = Allocation(id=2, agent_id=joiner.agent, node_id="node", resources=joiner.resources)
     view.client.allocator.get.return_value.allocation = grant
@@ -92,6 +92,7 @@ def test_pod_that_leaves_during_a_refused_takeover_retains_no_allocation(view, r
         raise InvalidRequest("resources", "refused")
 
     growth = ClaimGrowth(view, AsyncMock(), Mock())
+    run(growth.catch_up())
     growth.holders.mark_paid(view.pods.items["team/payer"])
     add_sharer(view, "successor", {ALLOCATION_ANNOTATION: "2"}, nodeName="node")
     add_sharer(view, "third", {ALLOCATION_ANNOTATION: "3"}, nodeName="node")
@@ -103,46 +104,3 @@ def test_pod_that_leaves_during_a_refused_takeover_retains_no_allocation(view, r
     run(growth.catch_up())
     assert view.client.allocator.rebind.called
     assert not view.allocations.retained
-
-
-LOST_HOLDER = {"id": 1, "state": Allocation.STATE_ENDED, "ended_ms": 20, "resources": {"gpu": 1000}}
-
-
-@pytest.mark.parametrize(
-    ("recorded_id", "difference", "is_lost"),
-    [
-        pytest.param(1, {}, True, id="lost"),
-        pytest.param(0, {}, False, id="upgrade"),
-        pytest.param(2, {}, False, id="correction"),
-        pytest.param(1, {"state": Allocation.STATE_LIVE}, False, id="live"),
-        pytest.param(1, {"ended_ms": 5}, False, id="earlier-use"),
-        pytest.param(1, {"resources": {"cpu": 1000}}, False, id="shrunk"),
-        pytest.param(1, {"agent_type": "other"}, False, id="other-namespace"),
-    ],
-)
-def test_refused_growth_after_a_restart_evicts_only_for_a_lost_holder(
-    view, run, recorded_id, difference, is_lost
-):
-    view.pods.store("team/payer", None)
-    claims = view.claims._claims
-    claims.store("team/shared", claims.items["team/shared"]._replace(holder_id=recorded_id))
-    growth = ClaimGrowth(view, AsyncMock(), Mock())
-    add_sharer(view, "heir", {ALLOCATION_ANNOTATION: "2"}, nodeName="node")
-    heir = view.pods.items["team/heir"]
-    grant = Allocation(id=2, agent_id=heir.agent, granted_ms=10, resources={"gpu": 500})
-    records = [Allocation(), Allocation(**LOST_HOLDER | difference), grant]
-    view.allocations.look_up = AsyncMock(side_effect=records.__getitem__)
-    view.client.allocator.get_many.side_effect = lambda ids: [grant] * len(ids)
-    view.client.allocator.rebind.side_effect = InvalidRequest("resources", "refused")
-    run(growth.catch_up())
-    assert (growth.holders.lost_at(heir) is not None) == is_lost
-
-
-@pytest.mark.parametrize(("status", "attempts"), [(0, 2), (403, 1)], ids=["outage", "forbidden"])
-def test_failure_to_record_a_holder_holds_up_no_pod(view, run, status, attempts):
-    view.api.patch.side_effect = ApiError(status, "failed")
-    holders = ClaimGrowth(view, AsyncMock(), Mock()).holders
-    holders.mark_paid(view.pods.items["team/payer"])
-    run(holders.record())
-    run(holders.record())
-    assert view.api.patch.call_count == attempts

@@ -2,11 +2,21 @@
 
 import pytest
 
-from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import queue_job, terminating
-from tests.integrations.kubernetes.site import LIVE, WAITING, Site, cli
-from tools.support.kubernetes.devices import API, CLASSES, class_body, request, template
+from tests.integrations.kubernetes.sharing import (
+    assert_other_keeps_its_place_behind,
+    assert_other_waits_for,
+    await_retention,
+    combine,
+    draw_agents,
+    other_namespace,
+    share_at_the_limit,
+    start_from_a_reservation,
+    terminate,
+)
+from tests.integrations.kubernetes.site import LIVE, WAITING
+from tools.support.kubernetes.devices import request
 from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -37,18 +47,6 @@ def test_job_needs_quota_for_its_shared_claim_once(site, gpus):
     queue_job(site, "train", 3, pod=gpus.add_claim("shared", request()))
     site.await_agreement(3)
     gpus.await_charge(1)
-
-
-def share_at_the_limit(site, gpus, *names):
-    """Start pods on one claim that fills the quota, and queue the pod `other` behind them."""
-    gpus.add_node("A100", "A100")
-    gpus.limit(1)
-    shared = gpus.add_claim("shared", request())
-    for name in names:
-        start(site, name, **shared)
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
-    return shared
 
 
 @pytest.mark.heavy
@@ -97,26 +95,6 @@ def test_end_of_one_duration_frees_no_quota_of_a_shared_claim(site, gpus):
     site.add_pod("other", **ONE)
     site.await_event("a", "Evicted")
     assert not site.logged("Granted")["other"]
-
-
-def find_allocation(site, name):
-    (allocation,) = (each for each in site.allocations() if each.agent_id.split("/")[2] == name)
-    return allocation
-
-
-def terminate(site, name):
-    cli(site.system, f"allocation terminate {find_allocation(site, name).id} --reason test")
-
-
-def assert_other_waits_for(site, gpus, name):
-    """Check that `other`, which was granted the payer's GPU, starts only after the claim's last pod."""
-    expected = [(name, LIVE), ("other", WAITING)]
-    eventually(lambda: site.states() == expected or not site.is_gated("other"))
-    assert site.is_gated("other")
-    gpus.await_charge(1)
-    assert not site.is_deleting(name)
-    site.remove(name)
-    site.await_node("other")
 
 
 def test_termination_of_each_payer_in_turn_admits_nothing(site, gpus):
@@ -172,41 +150,17 @@ def test_termination_of_the_last_payer_frees_the_quota_and_a_new_pod_needs_it(si
     assert site.is_gated("b")
 
 
-def start_from_a_reservation(site, gpus, name, **spec):
-    gpus.reserve("cpu=1")
-    start(site, name, **spec)
-    assert draw_agents(site) == [name]
-
-
-def draw_agents(site):
-    return [each.agent_id.split("/")[2] for each in site.allocations() if each.reservation_id]
-
-
-def await_retention(site, name):
-    """Wait until the allocation of a pod that has ended has shrunk to the claim's GPU."""
-    eventually(lambda: find_allocation(site, name).resources["cpu"] == 1)
-    assert find_allocation(site, name).resources["gpu"] == 1000
-
-
-def assert_other_keeps_its_place_behind(site, gpus, name):
-    gpus.await_charge(1)
-    assert site.logged("Queued")["other"] == 1
-    assert not site.logged("Granted")["other"]
-    assert not site.is_deleting(name)
-    site.remove(name)
-    site.await_node("other")
-    eventually(lambda: site.states() == [("other", LIVE)])
-
-
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.heavy)])
-def test_payer_keeps_the_gpu_for_a_successor_that_draws_from_a_reservation(site, gpus, restarts):
+def test_gpu_stays_charged_for_a_successor_that_draws_from_a_reservation(site, gpus, restarts):
     start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
     if restarts:
         site.system.kill_controller()
     site.remove("a")
     if restarts:
         site.system.start()
-    await_retention(site, "a")
+        site.await_states(("b", LIVE), ("b", LIVE), ("other", WAITING))  # One is its supplement.
+    else:
+        await_retention(site, "a")
     assert_other_keeps_its_place_behind(site, gpus, "b")
 
 
@@ -249,88 +203,6 @@ def test_termination_of_the_holder_for_a_draw_admits_nothing(site, gpus, is_remo
 
 
 @pytest.mark.heavy
-def test_pod_is_evicted_if_its_claim_loses_its_holder_and_cannot_be_charged(site, gpus):
-    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
-    gpus.limit(0)
-    terminate(site, "a")
-    assert "cannot take them over" in site.await_event("b", "Evicted")
-
-
-@pytest.mark.parametrize("is_upgrade", [False, pytest.param(True, marks=pytest.mark.heavy)])
-def test_holder_that_is_lost_during_a_restart_is_told_from_an_upgrade(site, gpus, is_upgrade):
-    start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
-    site.system.kill_controller()
-    gpus.limit(0)
-    terminate(site, "a")
-    site.remove("a")
-    if is_upgrade:
-        path = f"{API}/namespaces/{site.namespace}/resourceclaims/shared"
-        site.plane.patch(path, {"metadata": {"annotations": {ALLOCATION_ANNOTATION: None}}})
-    site.system.start()
-    eventually(lambda: gpus.charged() or site.events("b", "Evicted"))
-    assert site.is_deleting("b") == (not is_upgrade)
-
-
-@pytest.mark.heavy
-def test_reserved_gpu_of_a_holder_that_is_lost_during_a_restart_is_not_used_twice(site, gpus):
-    gpus.add_node("A100", "A100")
-    gpus.limit(1)
-    gpus.reserve("gpu=1")
-    shared = gpus.add_claim("shared", request())
-    start(site, "a", **shared)
-    start(site, "b", **shared)
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
-    site.system.kill_controller()
-    terminate(site, "a")
-    site.remove("a")
-    site.system.start()
-    assert "cannot take them over" in site.await_event("b", "Evicted")
-    assert gpus.charged() <= 1
-
-
-@pytest.mark.heavy
-def test_replacement_of_a_pod_that_could_not_be_charged_needs_quota(site, gpus):
-    shared = share_at_the_limit(site, gpus, "a")
-    start_from_a_reservation(site, gpus, "b", **shared)
-    gpus.limit(0)
-    terminate(site, "a")
-    site.remove("a")
-    site.await_event("b", "Evicted")
-    site.add_pod("replacement", **shared)
-    eventually(lambda: site.events("replacement", "Rejected") or not site.is_gated("replacement"))
-    assert site.is_gated("replacement")
-
-
-@pytest.mark.parametrize(
-    "form",
-    ["template", *(pytest.param(each, marks=pytest.mark.heavy) for each in ("named", "both"))],
-)
-def test_draw_is_charged_beyond_its_quota_through_a_restart_and_until_it_ends(site, gpus, form):
-    gpus.add_node("A100", "A100")
-    gpus.create(CLASSES, class_body("odd", "device.driver.startsWith('gpu.nv')"))
-    add_odd = gpus.add_claim if form == "named" else gpus.add_template
-    claims = [add_odd("odd", request(1, "odd"))]
-    if form == "both":
-        claims.append(gpus.add_claim("shared", request()))
-    gpus.limit(len(claims) - 1)
-    start_from_a_reservation(site, gpus, "b", **combine(*claims))
-    gpus.await_charge(len(claims))
-    before = site.allocations()
-    site.system.kill_controller()
-    site.system.start()
-    start(site, "without-gpu")
-    site.remove("without-gpu")
-    eventually(lambda: site.allocations() == before)
-    assert not site.is_deleting("b")
-    if form == "template":  # It is stuck terminating.
-        site.plane.delete(f"{site.path}/pods/b", gracePeriodSeconds=1)
-    else:
-        site.remove("b")
-    eventually(lambda: not site.allocations())
-
-
-@pytest.mark.heavy
 def test_job_starts_while_its_last_run_holds_the_gpu_of_a_shared_claim(site, gpus):
     gpus.add_node("A100", "A100")
     gpus.limit(1)
@@ -350,11 +222,6 @@ def test_holder_is_released_when_the_last_pod_is_stuck_terminating(site, gpus):
     await_retention(site, "a")
     site.plane.delete(f"{site.path}/pods/b", gracePeriodSeconds=1)
     site.await_node("other")
-
-
-def combine(*specs):
-    claims = (spec["resourceClaims"][0] for spec in specs)
-    return {"resourceClaims": [each | {"name": f"gpu-{n}"} for n, each in enumerate(claims)]}
 
 
 @pytest.mark.heavy
@@ -380,14 +247,14 @@ def test_backlog_does_not_take_the_quota_of_a_holder_from_a_running_pod(site, gp
     start_from_a_reservation(site, gpus, "b", **shared, **URGENT)
     site.remove("a")
     await_retention(site, "a")
-    site.system.kill_controller()  # All three must wait before the holder ends.
-    for name in "xyz":
-        site.add_pod(name, **ONE)
-    site.system.start()
+    for name in "xy":
+        site.add_pod(name, priorityClassName="test-non-preempting", **ONE)
+        site.await_event(name, "Queued")
+    site.add_pod("z", **ONE)
     if not is_preempted:
         site.await_event("z", "Queued")
         terminate(site, "a")
-    expected = [("b", LIVE), *((name, WAITING) for name in "xyz")]
+    expected = [("b", LIVE), ("b", LIVE), *((name, WAITING) for name in "xyz")]
     eventually(lambda: site.states() == expected or site.is_deleting("b"))
     assert not site.is_deleting("b")
     gpus.await_charge(1)
@@ -401,9 +268,7 @@ def test_backlog_of_another_namespace_does_not_take_the_gpu_from_a_running_pod(s
     start_from_a_reservation(site, gpus, "b", **shared)
     site.remove("a")
     await_retention(site, "a")
-    rival = Site(site.plane, site.system, site.plane.add_namespace(f"{site.namespace}-rival"))
-    rival.create(*template("$", "one", request()))
-    try:
+    with other_namespace(site, "rival") as rival:
         for number in range(50):
             rival.add_pod(f"pod-{number}", select={"site": site.namespace}, **ONE)
         eventually(lambda: len(rival.allocations()) == 50)
@@ -411,8 +276,6 @@ def test_backlog_of_another_namespace_does_not_take_the_gpu_from_a_running_pod(s
         eventually(lambda: gpus.charged() or site.is_deleting("b"))
         assert not site.is_deleting("b")
         eventually(lambda: [state for _, state in rival.states()] == [WAITING] * 50)
-    finally:
-        eventually(lambda: rival.remove(*rival.pods()) or not rival.allocations())
 
 
 @pytest.mark.heavy
@@ -433,5 +296,5 @@ def test_pod_without_its_annotation_is_neither_a_holder_nor_in_the_way(site, gpu
     terminate(site, "a")
     site.system.start()
     site.await_event("edited", "AnnotationRestored")
-    site.await_states(("b", LIVE), ("edited", LIVE), ("other", WAITING))
+    site.await_states(("b", LIVE), ("b", LIVE), ("edited", LIVE), ("other", WAITING))
     gpus.await_charge(2)

@@ -51,10 +51,6 @@ rules:
   - apiGroups: [resource.k8s.io]
     resources: [deviceclasses, resourceclaims, resourceclaimtemplates, resourceslices]
     verbs: [list, watch]
-  # An annotation names the allocation that holds the GPUs of a shared claim.
-  - apiGroups: [resource.k8s.io]
-    resources: [resourceclaims]
-    verbs: [patch]
   # A pod preempts for claimed GPUs only if its volumes work on their nodes.
   - apiGroups: [""]
     resources: [persistentvolumes]

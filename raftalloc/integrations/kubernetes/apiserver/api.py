@@ -86,8 +86,6 @@ NODES: Final = Resource("api/v1", "nodes")
 PODS: Final = Resource("api/v1", "pods")
 JOBS: Final = Resource("apis/batch/v1", "jobs")
 RESOURCE_QUOTAS: Final = Resource("api/v1", "resourcequotas")
-RESOURCE_API: Final = "apis/resource.k8s.io/v1"
-RESOURCE_CLAIMS: Final = Resource(RESOURCE_API, "resourceclaims")
 EVENTS: Final = Resource("api/v1", "events")
 
 

@@ -36,7 +36,7 @@ class AllocationCache:
 
     Attributes:
         inherited: The IDs of the allocations that a load has found, whose history is unknown.
-        retained: The IDs of those that keep a claim's GPUs for another pod (see `scheduling.claim_holders`).
+        retained: The IDs of those that keep claimed GPUs which a pod's own lacks (see `scheduling.claim_holders`).
     """
 
     def __init__(self, client: Client, cluster: str) -> None:

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.quantities import GPU
-from raftalloc.integrations.kubernetes.apiserver.api import RESOURCE_API, RESOURCE_CLAIMS, Resource
+from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
-from raftalloc.integrations.kubernetes.caches.devices import Devices
+from raftalloc.integrations.kubernetes.caches.devices import RESOURCE_API, Devices
 from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, UNCERTAIN, UNCHARGED, Charge
 from raftalloc.integrations.kubernetes.model.claims import project_claim, project_claim_template
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
@@ -54,11 +54,11 @@ class _User(NamedTuple):
     key: str
 
 
-def _to_user(pod: Pod, *, cannot_pay: bool) -> _User:
+def _to_user(pod: Pod, *, has_lapsed: bool) -> _User:
     end = parse_time(pod.created) + pod.duration_ms / 1000 if pod.duration_ms else math.inf
     return _User(
         is_waiting=not (pod.node or pod.allocation_id),
-        cannot_pay=cannot_pay or pod.is_abandoned(unix_time()),
+        cannot_pay=has_lapsed or pod.is_abandoned(unix_time()),
         is_unbound=not pod.node,
         is_managed=pod.is_managed,
         negated_rank=-pod.rank,
@@ -80,7 +80,7 @@ class Claims:
         self.synced = asyncio.Event()
         self._nodes = nodes
         self._pods = pods
-        self._claims = Cache(api, RESOURCE_CLAIMS, project_claim)
+        self._claims = Cache(api, Resource(RESOURCE_API, "resourceclaims"), project_claim)
         self._templates = Cache(
             api, Resource(RESOURCE_API, "resourceclaimtemplates"), project_claim_template
         )
@@ -89,8 +89,6 @@ class Claims:
         self._payers: dict[str, _User] = {}
         self._lapsed: dict[str, int] = {}
         """The ID of each user's allocation that has ended, by the pod's key."""
-        self._unpaid: set[str] = set()
-        """The keys of the users that are to be evicted, because they could not be charged."""
         self._listeners: list[Callable[[], None]] = []
         self._reviews = WorkQueue("claims", self._review)  # Its only key is "".
         pods.amend = self._amend_pod
@@ -104,12 +102,6 @@ class Claims:
         self._lapsed[pod.key] = pod.allocation_id
         self._pods.refresh([pod.key])
 
-    def set_unpaid(self, pod: Pod, *, is_unpaid: bool) -> None:
-        """Pass the claims of a pod that cannot be charged on to others, and let no new pod rely on it."""
-        if is_unpaid != (pod.key in self._unpaid):
-            (self._unpaid.add if is_unpaid else self._unpaid.remove)(pod.key)
-            self._pods.refresh([pod.key])
-
     def has_lapsed(self, pod: Pod) -> bool:
         return self._lapsed.get(pod.key) == pod.allocation_id
 
@@ -119,9 +111,8 @@ class Claims:
     def has_managed_payer(self, claim: str) -> bool:
         return claim in self._payers and self._payers[claim].is_managed
 
-    def recorded_holder_id(self, claim: str) -> int:
-        found = self._claims.items.get(claim)
-        return found.holder_id if found else 0
+    def users(self, claim: str) -> list[Pod]:
+        return [self._pods.items[key] for key in self._users.get(claim, ())]
 
     def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
         """Return a pod's charge for the GPUs of some of its claims."""
@@ -172,10 +163,8 @@ class Claims:
         users: dict[str, _User | None] = dict.fromkeys(_claim_keys(old) if old else ())
         if not (pod and self.has_lapsed(pod)):
             self._lapsed.pop(key, None)
-        if not (pod and old and pod.uid == old.uid):
-            self._unpaid.discard(key)
         if pod and not pod.has_succeeded:
-            current = _to_user(pod, cannot_pay=self.has_lapsed(pod) or key in self._unpaid)
+            current = _to_user(pod, has_lapsed=self.has_lapsed(pod))
             users.update(dict.fromkeys(_claim_keys(pod), current))
         changed = [claim for claim, user in users.items() if self._set_user(claim, key, user)]
         for claim in changed:

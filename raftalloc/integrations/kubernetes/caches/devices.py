@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.quantities import DEVICE_UNITS
-from raftalloc.integrations.kubernetes.apiserver.api import RESOURCE_API, Resource
+from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.model import charges
 from raftalloc.integrations.kubernetes.model.devices import (
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.node_filter import NodeFilter
     from raftalloc.integrations.kubernetes.model.nodes import Node
 
+RESOURCE_API: Final = "apis/resource.k8s.io/v1"
 _SIZES_MAX: Final = 1_000
 
 

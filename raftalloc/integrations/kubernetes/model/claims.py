@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftalloc.integrations.kubernetes.model.naming import ALLOCATION_ANNOTATION, parse_whole_number
-
 if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Object
 
@@ -52,14 +50,12 @@ class Claim(NamedTuple):
         requests: The alternatives of each request.
         devices: The devices that it holds, apart from those for admin access. None until it is allocated.
         is_generated: Whether Kubernetes created it for one pod.
-        holder_id: The allocation that last held its GPUs, according to its annotation, or 0.
     """
 
     requests: tuple[tuple[DeviceRequest, ...], ...]
     devices: tuple[DeviceId, ...] | None = None
     is_deleting: bool = False
     is_generated: bool = False
-    holder_id: int = 0
 
 
 def project_references(namespace: str, spec: Object, status: Object) -> tuple[ClaimReference, ...]:
@@ -93,13 +89,11 @@ def project_claim(body: Object) -> Claim:
             if not result.get("adminAccess")
         )
     metadata = body["metadata"]
-    annotations = metadata.get("annotations", {})
     return Claim(
         requests=_project_requests(body["spec"]),
         devices=devices,
         is_deleting="deletionTimestamp" in metadata,
-        is_generated="resource.kubernetes.io/pod-claim-name" in annotations,
-        holder_id=parse_whole_number(annotations.get(ALLOCATION_ANNOTATION, "")),
+        is_generated="resource.kubernetes.io/pod-claim-name" in metadata.get("annotations", {}),
     )
 
 

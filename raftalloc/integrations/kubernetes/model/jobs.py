@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import types_pb2
 from raftalloc.integrations.kubernetes.model import naming
 from raftalloc.integrations.kubernetes.model.admission import CONTAINER_LISTS, add_defaults
-from raftalloc.integrations.kubernetes.model.naming import parse_whole_number
 from raftalloc.integrations.kubernetes.model.pods import (
     GROUP_SIZE_MAX,
     Pod,
     parse_time,
+    parse_whole_number,
     project_pod,
 )
 from raftalloc.values.keywords import find_keyword

@@ -48,7 +48,6 @@ CORDON_ATTRIBUTE: Final = node_layers.CORDON_ATTRIBUTE
 
 POD_NAME_MAX: Final = 140
 """A longer pod name is cut short in the agent ID, which is limited to 256 bytes."""
-_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _AGENT: Final = re.compile(r"(pod|group)/([a-z0-9-]+)/([A-Za-z0-9][\w.-]*)/([\w-]+)", re.ASCII)
 CHART_CLASS: Final = re.compile(r"services\..+\.raftalloc\.io")
 """The name of the PriorityClass that a release of the chart creates for its own pods."""
@@ -70,11 +69,6 @@ class Subject(NamedTuple):
 def has_queue_label(metadata: Mapping[str, Any]) -> bool:
     """Return whether an object asks to be queued."""
     return bool(metadata.get("labels", {}).get(QUEUE_LABEL, "false").lower() != "false")
-
-
-def parse_whole_number(text: str) -> int:
-    """Return the number in an annotation, or 0."""
-    return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
 
 
 def cluster_name(system_namespace_uid: str) -> str:

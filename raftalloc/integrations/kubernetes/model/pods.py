@@ -12,6 +12,7 @@ are granted together. Annotations request the resources of providers, such as an
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -26,7 +27,6 @@ from raftalloc.integrations.kubernetes.model import membership, naming, placemen
 from raftalloc.integrations.kubernetes.model.charges import NO_CHARGE, Charge
 from raftalloc.integrations.kubernetes.model.claims import ClaimReference, project_references
 from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
-from raftalloc.integrations.kubernetes.model.naming import parse_whole_number
 from raftalloc.integrations.kubernetes.model.node_filter import (
     NodeFilter,
     NodeSelector,
@@ -69,6 +69,7 @@ _OTHER_ANNOTATIONS: Final = (
     naming.UNTRACKED_ANNOTATION,
 )
 """The pod annotations in raftalloc's domain that do not request a resource."""
+_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _ANY_NODE: Final = NodeFilter(NodeSelector(), ())
 _CLOCK_SKEW_SECONDS: Final = 5
 _IMAGE_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
@@ -201,6 +202,10 @@ class Pod:
     def key(self) -> str:
         """The pod's key in the cache."""
         return f"{self.namespace}/{self.name}"
+
+    @property
+    def supplement_agent(self) -> str:
+        return naming.supplement_agent(self.namespace, self.name, self.uid)
 
     @property
     def rank(self) -> int:
@@ -457,6 +462,10 @@ def _parse_group_size(group: str, annotations: Mapping[str, str]) -> int:
         )
         raise InvalidRequest(key, problem, f"use the number of pods, from 1 to {GROUP_SIZE_MAX}")
     return size
+
+
+def parse_whole_number(text: str) -> int:
+    return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
 
 
 def _required_terms(spec: Object) -> list[Object]:

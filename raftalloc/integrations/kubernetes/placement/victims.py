@@ -8,6 +8,7 @@ are first checked together (see `disruption`), and if one is stuck, raftalloc is
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import ReplaceVictimsRequest
@@ -53,7 +54,11 @@ class VictimReview:
         """Return whether a victim has a pod that is not terminating yet."""
         occupancy = self._view.occupancy
         pods = (*occupancy.on(victim.node_id), *occupancy.unbound())
-        return any(pod.owns(victim) and not pod.is_deleting for pod in pods)
+        return any(
+            pod.owns(victim) or pod.supplement_agent == victim.agent_id
+            for pod in pods
+            if not pod.is_deleting
+        )
 
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
@@ -73,9 +78,7 @@ class VictimReview:
 
     async def _review(self, victims: dict[int, Allocation], preemptor: int) -> set[int]:
         """Return the IDs of the victims whose eviction should be tried."""
-        nodes = {victim.node_id for victim in victims.values()}
-        on_nodes = (pod for node in nodes for pod in self._view.occupancy.on(node))
-        stuck = await self.find_stuck([pod for pod in on_nodes if pod.allocation_id in victims])
+        stuck = await self.find_stuck(self._find_pods(victims))
         if not stuck:
             return set(victims)
         # A disruption budget usually covers all the pods of an owner, so first exclude those too.
@@ -95,6 +98,18 @@ class VictimReview:
         (request,) = await self._view.client.allocator.get_many([preemptor])
         is_request = request is not None and request.state == Allocation.STATE_WAITING
         return set() if is_request else set(victims)
+
+    def _find_pods(self, victims: Mapping[int, Allocation]) -> list[Pod]:
+        """Return the victims' pods. One whose supplement alone is a victim gets that as its allocation."""
+        ids_by_agent = {victim.agent_id: victim.id for victim in victims.values()}
+        nodes = {victim.node_id for victim in victims.values()}
+        pods = []
+        for pod in (pod for node in nodes for pod in self._view.occupancy.on(node)):
+            if pod.allocation_id in victims:
+                pods.append(pod)
+            elif pod.claims and (supplement_id := ids_by_agent.get(pod.supplement_agent)):
+                pods.append(replace(pod, allocation_id=supplement_id))
+        return pods
 
     async def find_stuck(self, pods: Sequence[Pod]) -> dict[int, Pod]:
         """Remember and return those of a preemptor's victims that cannot leave, by allocation ID."""

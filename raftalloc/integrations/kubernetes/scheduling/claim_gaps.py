@@ -1,20 +1,26 @@
-"""Take back the GPU grants that were made while a shared claim had no holder.
+"""Take back the GPU grants that were made while a claim had no holder.
 
 A duration, a preemption or an operator can end a holder without the controller. That opens a *gap*, in which
 raftalloc can grant the claim's GPUs again. So GPU grants from a gap are *void*: no pod is ungated with them,
-and raftalloc decides again after the takeover. The time before the controller's start counts as a gap.
-If that takeover is refused even without them, the pod uses GPUs without a grant, and the supervisor evicts it.
+and raftalloc decides again once the claim is charged. The time before the controller's start counts as a gap.
+
+The GPUs may have gone back to a reservation, which keeps its quota when a grant ends. To charge them beyond
+the quota would then let the namespace use them twice. So a gap is dealt with in two steps:
+
+1. `close` ends the void draws from reservations, while claims are charged only within their quotas.
+2. `void_grants` ends any other void grants that are in the way, once claims may exceed their quotas.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
-from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
+from raftalloc.integrations.kubernetes.scheduling.claim_holders import gpu_claims
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -26,8 +32,13 @@ if TYPE_CHECKING:
 _REVOKED_MAX: Final = 10_000
 
 
+class _Gap(NamedTuple):
+    claims: set[str]
+    start_ms: int
+
+
 class ClaimGaps:
-    """Tracks the open gaps and the void grants. `retry` repeats the takeovers of some pods, and makes any that are due.
+    """Tracks the open gaps and the void grants. `retry` charges some pods again, and any that are due.
 
     Attributes:
         claims_by_holder: The claims of each open gap, by the ID of the allocation whose end opened it.
@@ -40,6 +51,8 @@ class ClaimGaps:
         self._view = view
         self._holders = holders
         self._retry = retry
+        self._closed: list[_Gap] = []
+        """The gaps whose grants have yet to be voided."""
         self._void_ids: set[int] = set()
         self._revoked_ids: deque[int] = deque(maxlen=_REVOKED_MAX)
         """The latest void grants that were ended here. A reconciliation may still have a copy."""
@@ -49,48 +62,57 @@ class ClaimGaps:
     def is_any_open(self) -> bool:
         return self._is_starting or bool(self.claims_by_holder)
 
+    @property
+    def has_grants_to_void(self) -> bool:
+        return bool(self._closed)
+
     def is_valid(self, grant: Allocation) -> bool:
         return not (grant.id in self._void_ids or grant.id in self._revoked_ids)
 
     async def close(self, used_claims: set[str]) -> None:
-        """Void the grants since the end of each holder whose claim is still in use."""
-        gaps = dict(self.claims_by_holder)
-        starts_ms = [0] if self._is_starting and used_claims else []
-        for allocation_id, claims in gaps.items():
+        """Close the open gaps, and take reserved GPUs back for the claims that are still in use."""
+        claims_by_holder = dict(self.claims_by_holder)
+        gaps = [_Gap(used_claims, 0)] if self._is_starting and used_claims else []
+        for allocation_id, claims in claims_by_holder.items():
             if used_claims & claims:
                 ended = await self._view.allocations.look_up(allocation_id)
-                starts_ms.append(ended.ended_ms)
-        if starts_ms:
-            claims = used_claims if self._is_starting else set().union(*gaps.values())
-            await self._void_and_retry(claims, min(starts_ms))
-        for allocation_id in gaps:
+                gaps.append(_Gap(claims, ended.ended_ms))
+        if gaps:
+            await self._make_room(_merge(gaps), draws_only=True)
+        self._closed += gaps
+        for allocation_id in claims_by_holder:
             del self.claims_by_holder[allocation_id]
         self._is_starting = False
 
-    async def _void_and_retry(self, claims: set[str], start_ms: int) -> None:
-        """Void the grants of a gap, and end those that are in the way of a takeover of its claims.
+    async def void_grants(self) -> None:
+        """Void the grants since the start of the closed gaps."""
+        await self._make_room(_merge(self._closed), draws_only=False)
+        self._closed.clear()
+
+    async def _make_room(self, gap: _Gap, *, draws_only: bool) -> None:
+        """Void the grants of a gap, and end those that keep its claims from being charged.
 
         The next pending request gets what a grant frees, and its whole backlog may do so in turn. So each
         further round cancels the backlogs of the namespaces that got the GPUs. No agent submits meanwhile.
         """
-        if not await self._end_rivals(claims, start_ms, with_backlogs=False):
+        end_rivals = partial(self._end_rivals, gap, draws_only=draws_only)
+        if not await end_rivals(with_backlogs=False):
             return
         cancelled: set[str] = set()
         while True:
-            namespaces = await self._end_rivals(claims, start_ms, with_backlogs=True)
+            namespaces = await end_rivals(with_backlogs=True)
             if namespaces <= cancelled:
                 break
             cancelled |= namespaces
-        self._void_since(start_ms, await self._view.allocations.read())
+        self._void_since(gap.start_ms, await self._view.allocations.read())
 
-    async def _end_rivals(
-        self, claims: set[str], start_ms: int, *, with_backlogs: bool
-    ) -> set[str]:
-        """End the void grants that compete with a refused takeover, retry it, and return their namespaces."""
+    async def _end_rivals(self, gap: _Gap, *, draws_only: bool, with_backlogs: bool) -> set[str]:
+        """End the void grants that compete with unpaid pods, retry those, and return the grants' namespaces."""
         allocations = await self._view.allocations.read()
-        void = self._void_since(start_ms, allocations)
-        unpaid = [pod for pod in self._holders.unpaid if claims & shared_claims(pod)]
-        rivals = [each for each in void if any(competes(each, pod) for pod in unpaid)]
+        void = self._void_since(gap.start_ms, allocations)
+        candidates = [each for each in void if each.reservation_id or not draws_only]
+        unpaid = [pod for pod in self._holders.unpaid if gap.claims & gpu_claims(pod)]
+        rivals = [each for each in candidates if any(competes(each, pod) for pod in unpaid)]
         namespaces = {each.agent_type for each in rivals}
         self._revoked_ids.extend(each.id for each in rivals)
         if with_backlogs:
@@ -125,6 +147,11 @@ class ClaimGaps:
         ]
         self._void_ids = {each.id for each in void}
         return void
+
+
+def _merge(gaps: Sequence[_Gap]) -> _Gap:
+    claims = set().union(*(gap.claims for gap in gaps))
+    return _Gap(claims, min(gap.start_ms for gap in gaps))
 
 
 def competes(allocation: Allocation, pod: Pod) -> bool:

@@ -1,11 +1,9 @@
 """Charge admitted pods for further claimed GPUs before other work can be granted those.
 
 A pod's charge grows when it takes over a shared claim, when an unknown class turns out to give GPUs, and
-when it was started by a controller that did not count claims. If raftalloc refuses a takeover, the GPUs
-stay with their holder (see `claim_holders`). If that holder ends first, see `claim_gaps`.
-
-A draw from a reservation cannot grow beyond a quota. If no allocation holds the GPUs that it lacks, a second
-allocation, the *supplement*, becomes their holder.
+when it was started by a controller that did not count claims. If its allocation cannot be enlarged, the GPUs
+stay with their holder (see `claim_holders`), or go to a second allocation (see `claim_supplements`).
+If a holder ends first, see `claim_gaps`. No pod is evicted because its charge has grown.
 """
 
 from __future__ import annotations
@@ -13,25 +11,31 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
-from raftalloc.integrations.kubernetes.model.naming import supplement_agent
 from raftalloc.integrations.kubernetes.model.pods import is_provided
-from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
 from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
-from raftalloc.integrations.kubernetes.runtime.workqueue import for_each
+from raftalloc.integrations.kubernetes.runtime.workqueue import for_each, monotonic
+from raftalloc.integrations.kubernetes.scheduling import claim_supplements
 from raftalloc.integrations.kubernetes.scheduling.claim_gaps import ClaimGaps, competes
-from raftalloc.integrations.kubernetes.scheduling.claim_holders import ClaimHolders, shared_claims
-from raftalloc.integrations.kubernetes.scheduling.recharge import build_smallest_request
+from raftalloc.integrations.kubernetes.scheduling.claim_holders import (
+    ClaimHolders,
+    Dependent,
+    gpu_claims,
+    shared_claims,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
+
+_RETRY_SECONDS: Final = 5.0
+"""The least time between a refusal and a retry that nothing else has prompted."""
 
 
 class ClaimGrowth:
@@ -69,7 +73,7 @@ class ClaimGrowth:
         """Return whether pods may be ungated with their grants, even if the cache has yet to show a gap."""
         if not any(pod.claims or GPU in pod.resources for pod, _ in pairs):
             return True
-        self._must_read_sharers |= bool(self._sharers)
+        self._must_read_sharers |= bool(self._sharers or self.holders.dependents)
         await self.catch_up()
         return all(self.gaps.is_valid(grant) for _, grant in pairs)
 
@@ -102,37 +106,44 @@ class ClaimGrowth:
             self._grown.add(key)
 
     def _on_allocation(self, allocation: Allocation) -> None:
-        if self._view.allocations.get(allocation.id):
-            return
-        for pod in self.holders.dependents:
-            if pod.allocation_id == allocation.id:
+        is_ended = self._view.allocations.get(allocation.id) is None
+        for dependent in self.holders.dependents.values():
+            pod = dependent.pod
+            if allocation.agent_id == pod.supplement_agent:  # It may be preempted.
+                self.holders.reconcile_owner(pod)
+            if is_ended and allocation.id == pod.allocation_id:
                 self._grown.add(pod.key)  # Its supplement must end too.
-        if not (GPU in allocation.resources or allocation.id in self._sharers):
-            return
-        self._on_ended(allocation.id)
-        for pod in self.holders.unpaid:
-            if competes(allocation, pod):
-                self._grown.add(pod.key)  # The allocation may have been in its way.
+        if is_ended and (GPU in allocation.resources or allocation.id in self._sharers):
+            self._on_ended(allocation.id)
+            for pod in self.holders.unpaid:
+                if competes(allocation, pod):
+                    self._grown.add(pod.key)  # The allocation may have been in its way.
 
     def _on_ended(self, allocation_id: int) -> None:
         pod = self._sharers.pop(allocation_id, None)
-        if pod and not self.holders.previous(pod):
+        if pod and not self.holders.other_ids(pod):
             # Its allocation may have ended before the controller's start.
             self.holders.mark_paid(pod)
         if claims := self.holders.mark_ended(allocation_id):
             self.gaps.claims_by_holder[allocation_id] = claims
-            self._grown.update(each.key for each in self.holders.unpaid)
+            self._grown.update(self.holders.dependents)
         if pod:
             self._view.claims.mark_lapsed(pod)
             self._grown.add(pod.key)  # No holder may go on keeping GPUs for it.
 
+    def retry_if_due(self, pod: Pod) -> None:
+        """Have the next `catch_up` try again to charge a pod whose GPUs no allocation holds."""
+        dependent = self.holders.dependents.get(pod.key)
+        if dependent and dependent.refusal and monotonic() >= dependent.tried_at + _RETRY_SECONDS:
+            self._grown.add(pod.key)
+
     @property
-    def _has_work(self) -> bool:
-        return bool(self.gaps.is_any_open or self._grown or self._must_read_sharers)
+    def _has_changes(self) -> bool:
+        return bool(self._grown or self.gaps.is_any_open or self.gaps.has_grants_to_void)
 
     async def catch_up(self) -> None:
         """Return once every growth that the pod cache shows has been charged or refused, and no gap is open."""
-        if self._has_work or self._lock.locked():
+        if self._has_changes or self._must_read_sharers or self._lock.locked():
             async with self.paused():
                 pass
 
@@ -142,8 +153,13 @@ class ClaimGrowth:
         async with self._lock:
             if self._must_read_sharers or self.gaps.claims_by_holder:
                 await self._read_sharers()
-            while self._grown or self.gaps.is_any_open:
-                await (self._charge_grown() if self._grown else self._close_gaps())
+            while self._has_changes:
+                if self._grown:
+                    await self._charge_grown()
+                elif self.gaps.is_any_open:
+                    await self._close_gaps()
+                else:
+                    await self.gaps.void_grants()
             yield
 
     async def _read_sharers(self) -> None:
@@ -160,11 +176,12 @@ class ClaimGrowth:
 
     async def _close_gaps(self) -> None:
         joining = (self._view.pods.items[key] for key in self._joining)
-        users = [*self._sharers.values(), *joining]
-        await self.gaps.close({claim for pod in users for claim in shared_claims(pod)})
+        shared = map(shared_claims, [*self._sharers.values(), *joining])
+        await self.gaps.close(set().union(*shared, *map(gpu_claims, self.holders.unpaid)))
+        self._grown.update(self.holders.dependents)  # They may now exceed their quotas.
 
     async def _retry(self, pods: Sequence[Pod]) -> None:
-        """Repeat some takeovers, and make any others that have become due."""
+        """Charge some pods again, and any others that have become due."""
         self._grown.update(pod.key for pod in pods)
         await self._charge_grown()
 
@@ -176,10 +193,9 @@ class ClaimGrowth:
         except Exception:
             self._grown.update(keys)
             raise
-        await self.holders.record()  # Before a reconciliation releases the previous holders.
 
     async def _charge(self, key: str) -> None:
-        """Give a pod's allocation the GPUs that it lacks, or else leave those with their holder."""
+        """Give a pod's allocation the GPUs that it lacks, or else have other allocations hold those."""
         view = self._view
         self.holders.remove_dependent(key)
         cached = view.pods.items.get(key)
@@ -191,71 +207,81 @@ class ClaimGrowth:
         if not pod.owns(allocation) or allocation.state == Allocation.STATE_ENDED:
             return
         missing = pod.resources.get(GPU, 0) - allocation.resources.get(GPU, 0)
-        if missing <= 0:
+        refusal = await self._enlarge(pod, allocation, missing) if missing > 0 else ""
+        if not refusal:
             self.holders.mark_paid(pod)
             return
-        await self.holders.recall(pod, allocation)
-        is_enlarged = await self._enlarge(pod, allocation)
-        await self._read_previous_holders(pod)  # One may have ended during the takeover.
-        if is_enlarged:
-            self.holders.mark_paid(pod)
-            view.claims.set_unpaid(pod, is_unpaid=False)
-        # The supervisor retries any other growth, and reports it.
-        elif shared_claims(pod) or allocation.reservation_id:
-            if allocation.reservation_id and not self.holders.previous(pod):
-                await self._supplement(pod, missing)
-            self.holders.add_dependent(pod, missing)
-            if view.pods.items.get(key) != cached:  # It changed or left during the takeover.
-                self._grown.add(key)
+        refusal = await self._hold_elsewhere(pod, allocation, missing, refusal)
+        self.holders.add_dependent(Dependent(pod, missing, refusal))
+        if view.pods.items.get(key) != cached:  # It changed or left meanwhile.
+            self._grown.add(key)
 
-    async def _enlarge(self, pod: Pod, allocation: Allocation) -> bool:
-        """Charge an allocation for its pod's GPUs, and return whether raftalloc accepted that."""
+    async def _enlarge(self, pod: Pod, allocation: Allocation, missing: int) -> str:
+        """Charge an allocation for its pod's GPUs. Return the reason if raftalloc refuses, or else ""."""
         view = self._view
+        self.holders.find_running(pod)
+        holders = await self._read_holders(pod)
+        is_held = self.holders.count_held(pod, holders) >= missing
+        may_exceed_quota = is_held or not self.gaps.is_any_open
         try:
             if pod.node:
                 await self._update_node(pod.node)  # The GPUs may have been subtracted from it.
-            if await self._may_exceed_quota(pod, allocation):
+            if may_exceed_quota and self._can_rebind(allocation, holders):
                 await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
             else:
                 await resize(view, allocation, {**allocation.resources, GPU: pod.resources[GPU]})
-        except (Forbidden, InvalidRequest, Rejected):
-            return False
-        return True
+        except (Forbidden, InvalidRequest, Rejected) as error:
+            return str(error)
+        await self._read_holders(pod)  # One may have ended meanwhile, which opens a gap.
+        return ""
 
-    async def _supplement(self, pod: Pod, missing: int) -> None:
-        """Try to charge a bound pod's missing GPUs to a new holder. A reconciliation releases an unused one."""
-        view = self._view
-        if view.pins_pods or not pod.node:
-            return
-        agent = supplement_agent(pod.namespace, pod.name, pod.uid)
-        with suppress(Forbidden, InvalidRequest, Rejected):
-            grants: Sequence[Allocation] = await view.allocations.read(agent)
-            if not grants:
-                request = build_smallest_request(view, pod, agent)
-                grants = (await view.client.allocator.allocate(request)).granted.allocations
-            for grant in grants:
-                await rebind(view, grant, pod.node, {POD_SLOTS: 1, GPU: missing})
-                self.holders.mark_supplemented(pod, grant.id)
+    def _can_rebind(self, allocation: Allocation, holders: Sequence[Allocation]) -> bool:
+        """Return whether a move can enlarge an allocation, with quota that its holders then give back.
 
-    async def _may_exceed_quota(self, pod: Pod, allocation: Allocation) -> bool:
-        """Return whether the quota that a growth takes is given back by the previous holders or void grants.
-
-        A reservation keeps its quota when a draw ends, and no grant is void once its gap is closed.
+        A move cannot enlarge a draw, and a reservation keeps its quota when a draw ends.
         """
-        holders = await self._read_previous_holders(pod)
-        if self._view.pins_pods or any(each.reservation_id for each in (allocation, *holders)):
-            return False
-        ended = (each for each in holders if each.state == Allocation.STATE_ENDED)
-        return all(each.id in self.gaps.claims_by_holder for each in ended)
+        has_draw = any(each.reservation_id for each in (allocation, *holders))
+        return not (has_draw or self._view.pins_pods)
 
-    async def _read_previous_holders(self, pod: Pod) -> list[Allocation]:
-        allocations = []
-        for holder in self.holders.previous(pod):
-            allocation = await self._view.allocations.look_up(holder.allocation_id)
-            if allocation.state == Allocation.STATE_ENDED or not allocation.id:
-                self._on_ended(holder.allocation_id)
-            allocations.append(allocation)
-        return allocations
+    async def _hold_elsewhere(
+        self, pod: Pod, allocation: Allocation, missing: int, refusal: str
+    ) -> str:
+        """Give a supplement the missing GPUs that no other allocation holds.
+
+        Returns:
+            Why some of them remain unpaid, or "". `refusal` is why the pod's allocation lacks them.
+        """
+        view = self._view
+        holders = await self._read_holders(pod)
+        others = [each for each in holders if each.agent_id != pod.supplement_agent]
+        needed = missing - self.holders.count_held(pod, others)
+        if needed <= 0:
+            return ""
+        may_exceed_quota = not self.gaps.is_any_open
+        has_supplement = len(others) < len(holders)
+        was_move_refused = may_exceed_quota and self._can_rebind(allocation, holders)
+        if view.pins_pods or (was_move_refused and not has_supplement):
+            return refusal  # A supplement would be refused for the same reason.
+        try:
+            supplement = await claim_supplements.obtain(
+                view, pod, needed, may_exceed_quota=may_exceed_quota
+            )
+            self.holders.mark_supplemented(pod, supplement.id)
+            await claim_supplements.fit(view, supplement, pod.node or allocation.node_id, needed)
+        except (Forbidden, InvalidRequest, Rejected) as error:
+            return str(error)
+        return ""
+
+    async def _read_holders(self, pod: Pod) -> list[Allocation]:
+        """Return the other allocations that hold a payer's claims, and note any that has ended."""
+        holders = []
+        for holder_id in self.holders.other_ids(pod):
+            holder = await self._view.allocations.look_up(holder_id)
+            if holder.id and holder.state != Allocation.STATE_ENDED:
+                holders.append(holder)
+            else:
+                self._on_ended(holder_id)
+        return holders
 
     async def trim(self, allocation: Allocation) -> None:
         """Shrink a holder whose pod has ended to the GPUs that it retains."""

@@ -143,9 +143,14 @@ class PodScheduler:
             self._requester.forget(agent)
 
     def _is_retained(self, allocation: Allocation) -> bool:
-        """Return whether an allocation outlives its pod, to hold the GPUs of a shared claim."""
+        """Return whether an allocation that no pod owns must stay, to hold the GPUs of a claim.
+
+        If a former payer's is preempted, it makes way for a supplement with the current payer's priority.
+        """
+        if allocation.id not in self._view.allocations.retained:
+            return False
         is_live = allocation.state == Allocation.STATE_LIVE
-        return is_live and allocation.id in self._view.allocations.retained
+        return is_live or self._supervisor.claim_growth.holders.is_supplement(allocation)
 
     async def _serve_single(
         self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]

@@ -9,8 +9,8 @@ the kubelet has not applied yet is charged if possible, but never causes an evic
     The pod is unschedulable               free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend a Job that needs it
-    Its shared claim has lost its holder,
-    and cannot be charged to it            evict the pod
+    Its supplement is preempted or must
+    migrate                                the same
     The allocation is unknown              charge the pod again
     The pod does not finish terminating    stop charging it
 
@@ -49,6 +49,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     monotonic,
     unix_time,
 )
+from raftalloc.integrations.kubernetes.scheduling import claim_supplements
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
@@ -139,8 +140,9 @@ class Supervisor:
         )
         holders = self.claim_growth.holders
         may_share = not all(claim.template for claim in pod.claims)
-        if is_in_step or not (may_share or holders.depends_on_holder(pod)):
+        if is_in_step or not (may_share or pod.key in holders.dependents):
             return await self._check(pod, allocation)
+        self.claim_growth.retry_if_due(pod)
         # A move or resize from stale values could undo a takeover, and leave a shared claim unpaid.
         async with self.claim_growth.paused():
             current = await self._view.allocations.look_up(allocation.id)
@@ -149,25 +151,22 @@ class Supervisor:
                 return CATCH_UP_SECONDS
             if self.claim_growth.is_behind:
                 return CATCH_UP_SECONDS
-            lost_at = holders.lost_at(pod)
-            if lost_at is not None and not pod.is_deleting:
-                return await self._evict_unpaid(pod, lost_at)
-            if lost_at is not None:
-                self._view.claims.set_unpaid(pod, is_unpaid=True)
-            return await self._check(holders.as_charged(pod, current), current)
+            delays = [await self._check(holders.as_charged(pod, current), current)]
+            if dependent := holders.dependents.get(pod.key):
+                delays.append(await self._check_dependent(pod, current, dependent.refusal))
+            return min(filter(None, delays), default=None)
 
-    async def _evict_unpaid(self, pod: Pod, lost_at: float) -> float | None:
-        """Evict a pod whose shared claim has no holder, once void grants have had time to end."""
-        remaining = lost_at + REJECTION_SECONDS - monotonic()
-        if remaining > 0:
-            return remaining
-        message = (
-            "The allocation that held the GPUs of a claim has ended, "
-            f"and allocation {pod.allocation_id} cannot take them over"
-        )
-        delay = await self._evict(pod, "Evicted", message)
-        self._view.claims.set_unpaid(pod, is_unpaid=True)  # Its replacement needs quota.
-        return delay
+    async def _check_dependent(
+        self, pod: Pod, allocation: Allocation, refusal: str
+    ) -> float | None:
+        """Check the claimed GPUs that a pod's allocation lacks. `refusal` is why they are unpaid, or ""."""
+        supplement = claim_supplements.cached(self._view, pod)
+        if supplement and allocation.state == Allocation.STATE_LIVE:
+            if supplement.state == Allocation.STATE_PREEMPTING:
+                return await self._preempt(pod, supplement)
+            if supplement.state == Allocation.STATE_MIGRATING and not pod.is_deleting:
+                return await self._evict_for_migration(pod, supplement)
+        return self._report_refused_resize(pod, allocation, refusal) if refusal else None
 
     async def _check(self, pod: Pod, allocation: Allocation) -> float | None:
         if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.
@@ -175,8 +174,7 @@ class Supervisor:
         if pod.deletion:
             return await self._check_terminating(pod, pod.deletion, allocation)
         if allocation.state == Allocation.STATE_MIGRATING:
-            message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
-            return await self._evict(pod, "Evicted", message)
+            return await self._evict_for_migration(pod, allocation)
         is_bound_elsewhere = pod.node not in ("", allocation.node_id)
         if is_bound_elsewhere and not self._view.pins_pods:
             return await self._follow(pod, allocation)
@@ -184,6 +182,10 @@ class Supervisor:
             return await self._preempt(pod, allocation)
         delays = [await self._resize(pod, allocation), await self._await_node(pod, allocation)]
         return min(filter(None, delays), default=None)
+
+    async def _evict_for_migration(self, pod: Pod, allocation: Allocation) -> float | None:
+        message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
+        return await self._evict(pod, "Evicted", message)
 
     async def _check_terminating(
         self, pod: Pod, deletion: Deletion, allocation: Allocation
@@ -407,11 +409,14 @@ class Supervisor:
                     return None
                 if granted != provider_amounts | _amounts_in_use(pod, allocation):
                     return await self._follow(pod, allocation)
-            message = f"Allocation {allocation.id} cannot be resized to match the pod: {error}"
-            self._recorder.record(pod.reference, "ResizeRejected", message, warning=True, topic="-")
-            return RESIZE_RETRY_SECONDS
+            return self._report_refused_resize(pod, allocation, str(error))
         self._actions["resized"] += 1
         return None
+
+    def _report_refused_resize(self, pod: Pod, allocation: Allocation, refusal: str) -> float:
+        message = f"Allocation {allocation.id} cannot be resized to match the pod: {refusal}"
+        self._recorder.record(pod.reference, "ResizeRejected", message, warning=True, topic="-")
+        return RESIZE_RETRY_SECONDS
 
     async def _overcommit(self, pod: Pod, allocation: Allocation, rejection: str) -> bool:
         """Charge a pod's requests beyond its quota or node. Return whether that was possible."""
