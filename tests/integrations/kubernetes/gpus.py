@@ -54,14 +54,14 @@ class Gpus:
     def limit(self, count, kind="gpu"):
         cli(self.site.system, f"quota set {self.site.namespace} {kind}={count}")
 
-    def reserve(self, amounts):
+    def reserve(self, amounts, suffix=""):
         """Open a reservation from which the namespace's pods draw, for the length of the test."""
         system, team = self.site.system, self.site.namespace
         terms = f"--type {team} --shared-with {team} --start earliest --duration 1h"
-        cli(system, f"reservation create {team} {amounts} {terms}")
+        cli(system, f"reservation create {team}{suffix} {amounts} {terms}")
 
         def read():
-            query = ListReservationsRequest(workflow_id=team)
+            query = ListReservationsRequest(workflow_id=team + suffix)
             return system.run(system.client.reservations.list(query)).reservations[0]
 
         self._cleanup.callback(cli, system, f"reservation cancel {read().id}")

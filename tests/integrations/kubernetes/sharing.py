@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from tests.integrations.kubernetes.gpus import ONE, start
 from tests.integrations.kubernetes.site import LIVE, WAITING, Site, cli
-from tools.support.kubernetes.devices import request, template
+from tools.support.kubernetes.devices import CLASSES, class_body, request, template
 from tools.support.kubernetes.plane import eventually
 
 
@@ -80,3 +80,29 @@ def other_namespace(site, suffix):
         yield other
     finally:
         eventually(lambda: other.remove(*other.pods()) or not other.allocations())
+
+
+def add_unknown_claim(gpus, form="template"):
+    """Return a claim that is only known to take a GPU once it is allocated."""
+    gpus.create(CLASSES, class_body("unknown", "device.driver.startsWith('gpu.nv')"))
+    add = gpus.add_claim if form == "named" else gpus.add_template
+    return add("unknown", request(1, "unknown"))
+
+
+def find_supplement(site):
+    return next((each for each in site.allocations() if each.agent_id.endswith("-gpus")), None)
+
+
+def start_with_supplement(site, gpus, form="template", **spec):
+    gpus.limit(0)
+    start_from_a_reservation(site, gpus, "b", **add_unknown_claim(gpus, form), **spec)
+    gpus.await_charge(1)
+    return eventually(lambda: find_supplement(site))
+
+
+def restart(site):
+    """Restart the controller, and wait until it has dealt with the existing pods."""
+    site.system.kill_controller()
+    site.system.start()
+    start(site, "probe", cpu=0)
+    site.remove("probe")

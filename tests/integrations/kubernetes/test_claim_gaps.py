@@ -28,7 +28,7 @@ class OneGpu:
     """An allocation cache over a cluster that grants its only GPU to the oldest request."""
 
     def __init__(self):
-        self.retained = set()
+        self.retained = {}
         self.grant = None
         self.pending = {}
         self.reads = 0

@@ -1,6 +1,6 @@
 """Random work with claims, checked against the claims' statuses, which kube-scheduler writes.
 
-Set CLAIMS_SEED for another sequence.
+Set PYTEST_CLAIMS_SEED for another sequence.
 """
 
 import os
@@ -10,12 +10,14 @@ import pytest
 
 from tests.integrations.kubernetes.gpus import ONE, TWO
 from tests.integrations.kubernetes.jobs import queue_job, terminating
-from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES, cli, invoke
 from tools.support.kubernetes import devices
 from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.heavy]
 
+SEED = os.environ.get("PYTEST_CLAIMS_SEED", "")
+BACKLOG_MAX = 5
 STEPS = 60
 STEPS_PER_RESTART = 20
 STEPS_PER_CHECK = 3
@@ -50,7 +52,7 @@ def find_gpu_allocation(site, name):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("limit", [4, 6], ids=["short-of-quota", "short-of-gpus"])
 def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
-    random = Random(f"{limit}/{os.environ.get('CLAIMS_SEED', '')}")
+    random = Random(f"{limit}/{SEED}")
     gpus.add_node("A100", "A100", "A100", cpu=100)
     gpus.add_node("A100", "T4", "T4", cpu=100)
     gpus.limit(limit)
@@ -124,3 +126,63 @@ def test_charges_converge_to_the_claims_within_the_limit(site, gpus, limit):
 
     eventually(has_drained, 300, interval=0.3)
     assert site.logged("Preempting")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("node_count", [1, 2])
+def test_charges_converge_with_reservations_and_evict_nothing_needlessly(site, gpus, node_count):
+    random = Random(f"{node_count}/{SEED}")
+    limit = 2 + node_count
+    for cards in (4, 2)[:node_count]:
+        gpus.add_node(*["A100"] * cards, cpu=100)
+    gpus.limit(limit)
+    gpus.reserve("gpu=2")
+    gpus.reserve("cpu=3", suffix="-cpu")
+    sizes = {"small": 1, "large": 2, "spare": 1}
+    shared = [gpus.add_claim(name, devices.request(size)) for name, size in sizes.items()]
+    specs = [ONE, TWO, *shared, *shared]
+    terminated_ids = set()
+
+    def act(name):
+        action = random.choice(["pod", "pod", "end", "terminate"])
+        holders = [each for each in site.allocations() if each.node_id and "gpu" in each.resources]
+        backlog = list(filter(site.is_gated, site.pods()))
+        if action == "pod" and len(backlog) < BACKLOG_MAX:
+            priority = random.choice(["test-low", "", "", "test-critical"])
+            site.add_pod(name, priorityClassName=priority, **random.choice(specs))
+        elif action == "terminate" and holders:
+            holder = random.choice(holders)
+            terminated_ids.add(holder.id)
+            invoke(
+                site.system, f"allocation terminate {holder.id} --reason test"
+            )  # It may be gone.
+        elif running := sorted(site.placed()):
+            site.remove(random.choice(running))
+
+    def has_converged():
+        site.remove(*terminating(site))
+        unbound = site.pods().keys() - site.placed().keys()
+        charged = sum(
+            each.resources.get("gpu", 0)
+            for each in site.allocations()
+            if each.node_id in site.nodes and each.agent_id.split("/")[2] not in unbound
+        )
+        return count_held(site) == gpus.claimed() == charged / 1000
+
+    for step in range(STEPS):
+        is_restarting = random.random() < 0.1
+        if is_restarting:
+            site.system.kill_controller()
+        for number in range(random.randint(1, 2)):
+            act(f"pod-{step}-{number}")
+        if is_restarting:
+            site.system.start()
+        site.add_pod(f"probe-{step}", cpu=0)  # The controller has caught up once it is ungated.
+        eventually(lambda step=step: not site.is_gated(f"probe-{step}"))
+        site.remove(f"probe-{step}")
+        eventually(has_converged, interval=0.2)
+        assert count_held(site) <= limit
+
+    events = site.plane.get(f"{site.path}/events")["items"]
+    evictions = [each["message"] for each in events if each["reason"] == "Evicted"]
+    assert [text for text in evictions if int(text.split()[1]) not in terminated_ids] == []

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.client.client import Client
+    from raftalloc.integrations.kubernetes.model.pods import Pod
 
 _EVENT_TYPES: Final = (
     "Granted", "Queued", "Ended", "Withdrawn", "Resized", "Preempting", "Spared", "Migrating", "Stayed",
@@ -36,7 +37,8 @@ class AllocationCache:
 
     Attributes:
         inherited: The IDs of the allocations that a load has found, whose history is unknown.
-        retained: The IDs of those that keep claimed GPUs which a pod's own lacks (see `scheduling.claim_holders`).
+        retained: The pod for whose claims an allocation other than its own keeps GPUs, by that allocation's ID
+            (see `scheduling.claim_holders`).
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
@@ -54,7 +56,7 @@ class AllocationCache:
         self._noticed_at: dict[int, int] = {}
         """The log index at which the watch or a load has found each victim's notice, by ID."""
         self.inherited: set[int] = set()
-        self.retained: set[int] = set()
+        self.retained: dict[int, Pod] = {}
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
         """The log index up to which the watch has been applied."""

@@ -114,6 +114,11 @@ class Claims:
     def users(self, claim: str) -> list[Pod]:
         return [self._pods.items[key] for key in self._users.get(claim, ())]
 
+    def has_gpus(self, pod: Pod, reference: ClaimReference) -> bool:
+        """Return whether one of a pod's claims takes GPUs, whichever pod is charged for them."""
+        charge = self._measure(pod, reference, ())
+        return bool(charge.resources[GPU] or charge.relies_on_payer)
+
     def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
         """Return a pod's charge for the GPUs of some of its claims."""
         references = (each for each in pod.claims if each.claim in claims)

@@ -31,7 +31,7 @@ async def rebind(
         agent_id=allocation.agent_id,
         node_id=node,
         resources=amounts,
-        running_ids=sorted(running_ids | view.allocations.retained),
+        running_ids=sorted(running_ids | view.allocations.retained.keys()),
     )
     await view.client.allocator.rebind(request)
 

@@ -1,6 +1,7 @@
 """Check that all of a request's victims can leave before any is evicted.
 
 A victim is *stuck* if a disruption budget refuses its eviction, or if it does not finish terminating.
+The same goes for the other pods that use its claimed GPUs, if the preemptor needs GPUs (see `claim_victims`).
 Evicting the others would then lose their work without making space for the preemptor. So the victims
 are first checked together (see `disruption`), and if one is stuck, raftalloc is asked to choose others.
 """
@@ -13,10 +14,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import ReplaceVictimsRequest
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.quantities import GPU
+from raftalloc.integrations.kubernetes.placement.claim_victims import (
+    find_displaced,
+    find_sharers,
+    is_outranked_by,
+)
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
@@ -54,11 +61,9 @@ class VictimReview:
         """Return whether a victim has a pod that is not terminating yet."""
         occupancy = self._view.occupancy
         pods = (*occupancy.on(victim.node_id), *occupancy.unbound())
-        return any(
-            pod.owns(victim) or pod.supplement_agent == victim.agent_id
-            for pod in pods
-            if not pod.is_deleting
-        )
+        if displaced := find_displaced(self._view, victim):
+            return not displaced.is_deleting
+        return any(pod.owns(victim) and not pod.is_deleting for pod in pods)
 
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
@@ -78,7 +83,7 @@ class VictimReview:
 
     async def _review(self, victims: dict[int, Allocation], preemptor: int) -> set[int]:
         """Return the IDs of the victims whose eviction should be tried."""
-        stuck = await self.find_stuck(self._find_pods(victims))
+        stuck = await self._find_stuck_victims(victims, preemptor)
         if not stuck:
             return set(victims)
         # A disruption budget usually covers all the pods of an owner, so first exclude those too.
@@ -99,21 +104,45 @@ class VictimReview:
         is_request = request is not None and request.state == Allocation.STATE_WAITING
         return set() if is_request else set(victims)
 
-    def _find_pods(self, victims: Mapping[int, Allocation]) -> list[Pod]:
-        """Return the victims' pods. One whose supplement alone is a victim gets that as its allocation."""
-        ids_by_agent = {victim.agent_id: victim.id for victim in victims.values()}
-        nodes = {victim.node_id for victim in victims.values()}
-        pods = []
-        for pod in (pod for node in nodes for pod in self._view.occupancy.on(node)):
-            if pod.allocation_id in victims:
-                pods.append(pod)
-            elif pod.claims and (supplement_id := ids_by_agent.get(pod.supplement_agent)):
-                pods.append(replace(pod, allocation_id=supplement_id))
-        return pods
+    async def _find_stuck_victims(
+        self, victims: Mapping[int, Allocation], preemptor: int
+    ) -> dict[int, Pod]:
+        """Like `find_stuck`, but also with the pods that use the victims' claimed GPUs."""
+        pods = self._find_pods(victims)
+        sharers = find_sharers(self._view, pods, victims)
+        protected: set[str] = set()
+        if sharers:
+            (request,) = await self._view.client.allocator.get_many([preemptor])
+            if request and GPU not in request.resources:
+                sharers = []
+            protected = {
+                sharer.uid
+                for pod, sharer in sharers
+                if request and sharer.rank > pod.rank and not is_outranked_by(sharer, request)
+            }
+        by_uid = {pod.uid: pod for pod in (*(sharer for _, sharer in sharers), *pods)}
+        return await self.find_stuck(list(by_uid.values()), protected)
 
-    async def find_stuck(self, pods: Sequence[Pod]) -> dict[int, Pod]:
-        """Remember and return those of a preemptor's victims that cannot leave, by allocation ID."""
+    def _find_pods(self, victims: Mapping[int, Allocation]) -> list[Pod]:
+        """Return the pods that leave with some victims, each with its victim's ID as its allocation."""
+        nodes = {victim.node_id for victim in victims.values()}
+        on_nodes = (pod for node in nodes for pod in self._view.occupancy.on(node))
+        displaced = [
+            replace(pod, allocation_id=victim.id)
+            for victim in victims.values()
+            if (pod := find_displaced(self._view, victim))
+        ]
+        return [*displaced, *(pod for pod in on_nodes if pod.allocation_id in victims)]
+
+    async def find_stuck(
+        self, pods: Sequence[Pod], protected: Iterable[str] = ()
+    ) -> dict[int, Pod]:
+        """Remember and return those of a preemptor's victims that cannot leave, by allocation ID.
+
+        `protected` has the UIDs of the pods that the preemptor does not outrank.
+        """
         blocked = await self._disruptions.find_blocked(pods)
+        blocked |= dict.fromkeys(protected, "a pod of higher priority shares its claim")
         stuck = {pod.allocation_id: pod for pod in pods if pod.uid in blocked or _is_overdue(pod)}
         reasons = {allocation_id: blocked.get(pod.uid, "") for allocation_id, pod in stuck.items()}
         self._remember(reasons, reviewed={pod.allocation_id for pod in pods})

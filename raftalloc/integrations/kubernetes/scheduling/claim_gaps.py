@@ -42,6 +42,7 @@ class ClaimGaps:
 
     Attributes:
         claims_by_holder: The claims of each open gap, by the ID of the allocation whose end opened it.
+        is_starting: Whether the gap before the controller's start is still open.
     """
 
     def __init__(
@@ -56,11 +57,11 @@ class ClaimGaps:
         self._void_ids: set[int] = set()
         self._revoked_ids: deque[int] = deque(maxlen=_REVOKED_MAX)
         """The latest void grants that were ended here. A reconciliation may still have a copy."""
-        self._is_starting = True
+        self.is_starting = True
 
     @property
     def is_any_open(self) -> bool:
-        return self._is_starting or bool(self.claims_by_holder)
+        return self.is_starting or bool(self.claims_by_holder)
 
     @property
     def has_grants_to_void(self) -> bool:
@@ -72,7 +73,7 @@ class ClaimGaps:
     async def close(self, used_claims: set[str]) -> None:
         """Close the open gaps, and take reserved GPUs back for the claims that are still in use."""
         claims_by_holder = dict(self.claims_by_holder)
-        gaps = [_Gap(used_claims, 0)] if self._is_starting and used_claims else []
+        gaps = [_Gap(used_claims, 0)] if self.is_starting and used_claims else []
         for allocation_id, claims in claims_by_holder.items():
             if used_claims & claims:
                 ended = await self._view.allocations.look_up(allocation_id)
@@ -82,7 +83,7 @@ class ClaimGaps:
         self._closed += gaps
         for allocation_id in claims_by_holder:
             del self.claims_by_holder[allocation_id]
-        self._is_starting = False
+        self.is_starting = False
 
     async def void_grants(self) -> None:
         """Void the grants since the start of the closed gaps."""

@@ -3,7 +3,7 @@
 A pod's charge grows when it takes over a shared claim, when an unknown class turns out to give GPUs, and
 when it was started by a controller that did not count claims. If its allocation cannot be enlarged, the GPUs
 stay with their holder (see `claim_holders`), or go to a second allocation (see `claim_supplements`).
-If a holder ends first, see `claim_gaps`. No pod is evicted because its charge has grown.
+If a holder ends first, see `claim_gaps`. No pod is evicted because its charge has changed.
 """
 
 from __future__ import annotations
@@ -106,14 +106,12 @@ class ClaimGrowth:
             self._grown.add(key)
 
     def _on_allocation(self, allocation: Allocation) -> None:
-        is_ended = self._view.allocations.get(allocation.id) is None
-        for dependent in self.holders.dependents.values():
-            pod = dependent.pod
-            if allocation.agent_id == pod.supplement_agent:  # It may be preempted.
-                self.holders.reconcile_owner(pod)
-            if is_ended and allocation.id == pod.allocation_id:
-                self._grown.add(pod.key)  # Its supplement must end too.
-        if is_ended and (GPU in allocation.resources or allocation.id in self._sharers):
+        if self._view.allocations.get(allocation.id):
+            return
+        for key, dependent in self.holders.dependents.items():
+            if allocation.id == dependent.pod.allocation_id:
+                self._grown.add(key)  # Its supplement must end too.
+        if GPU in allocation.resources or allocation.id in self._sharers:
             self._on_ended(allocation.id)
             for pod in self.holders.unpaid:
                 if competes(allocation, pod):
@@ -122,7 +120,7 @@ class ClaimGrowth:
     def _on_ended(self, allocation_id: int) -> None:
         pod = self._sharers.pop(allocation_id, None)
         if pod and not self.holders.other_ids(pod):
-            # Its allocation may have ended before the controller's start.
+            # Record it as the holder, in case it ended before the controller's start.
             self.holders.mark_paid(pod)
         if claims := self.holders.mark_ended(allocation_id):
             self.gaps.claims_by_holder[allocation_id] = claims
@@ -134,7 +132,7 @@ class ClaimGrowth:
     def retry_if_due(self, pod: Pod) -> None:
         """Have the next `catch_up` try again to charge a pod whose GPUs no allocation holds."""
         dependent = self.holders.dependents.get(pod.key)
-        if dependent and dependent.refusal and monotonic() >= dependent.tried_at + _RETRY_SECONDS:
+        if dependent and dependent.is_unpaid and monotonic() >= dependent.tried_at + _RETRY_SECONDS:
             self._grown.add(pod.key)
 
     @property
@@ -164,7 +162,7 @@ class ClaimGrowth:
 
     async def _read_sharers(self) -> None:
         self._must_read_sharers = False  # One read serves all callers that already wait.
-        ids = list(self._sharers.keys() | self.holders.retained_ids)
+        ids = list(self._sharers.keys() | self._view.allocations.retained.keys())
         try:
             allocations = await self._view.allocations.read_many(ids)
         except Exception:
@@ -220,7 +218,12 @@ class ClaimGrowth:
         """Charge an allocation for its pod's GPUs. Return the reason if raftalloc refuses, or else ""."""
         view = self._view
         self.holders.find_running(pod)
+        if self.gaps.is_starting:
+            self.holders.adopt_draws(pod)
         holders = await self._read_holders(pod)
+        if any(each.reservation_id and each.id in self._sharers for each in holders):
+            # Its pod still runs, and a draw may be unable to give up its GPUs.
+            return "another pod's draw from a reservation holds one of its claims"
         is_held = self.holders.count_held(pod, holders) >= missing
         may_exceed_quota = is_held or not self.gaps.is_any_open
         try:
@@ -253,6 +256,9 @@ class ClaimGrowth:
         """
         view = self._view
         holders = await self._read_holders(pod)
+        current = view.pods.items.get(pod.key)
+        if current is None or current.charge != pod.charge:
+            return refusal  # Its holders may be another payer's now. `_charge` runs again.
         others = [each for each in holders if each.agent_id != pod.supplement_agent]
         needed = missing - self.holders.count_held(pod, others)
         if needed <= 0:
@@ -263,11 +269,17 @@ class ClaimGrowth:
         if view.pins_pods or (was_move_refused and not has_supplement):
             return refusal  # A supplement would be refused for the same reason.
         try:
-            supplement = await claim_supplements.obtain(
+            supplement = await claim_supplements.get_or_request(
                 view, pod, needed, may_exceed_quota=may_exceed_quota
             )
             self.holders.mark_supplemented(pod, supplement.id)
-            await claim_supplements.fit(view, supplement, pod.node or allocation.node_id, needed)
+            await claim_supplements.move_and_resize(
+                view,
+                supplement,
+                pod.node or allocation.node_id,
+                needed,
+                may_exceed_quota=may_exceed_quota,
+            )
         except (Forbidden, InvalidRequest, Rejected) as error:
             return str(error)
         return ""
@@ -284,7 +296,11 @@ class ClaimGrowth:
         return holders
 
     async def trim(self, allocation: Allocation) -> None:
-        """Shrink a holder whose pod has ended to the GPUs that it retains."""
+        """Shrink a holder that no pod owns to the GPUs that it retains, and keep it on their node."""
+        pod = self._view.allocations.retained.get(allocation.id)
+        if pod and pod.node not in ("", allocation.node_id) and not self._view.pins_pods:
+            with suppress(Forbidden, InvalidRequest, Rejected):
+                await rebind(self._view, allocation, pod.node)
         # A draw must keep some of a reserved kind, so no kind of the node is dropped.
         amounts = {kind: 1 for kind in allocation.resources if not is_provided(kind)}
         amounts[GPU] = self.holders.retained_gpus(allocation)

@@ -7,6 +7,7 @@ A payer's supplement can be a holder too (see `claim_supplements`).
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -37,6 +38,10 @@ class Dependent:
     refusal: str
     tried_at: float = field(default_factory=monotonic)
 
+    @property
+    def is_unpaid(self) -> bool:
+        return bool(self.refusal)
+
 
 class ClaimHolders:
     """Tracks the holders, and the payers that depend on an allocation other than their own.
@@ -52,26 +57,18 @@ class ClaimHolders:
         self._view = view
         self._reconcile = reconcile
         self._ids_by_claim: dict[str, int] = {}
-
-    @property
-    def retained_ids(self) -> set[int]:
-        """The IDs of the allocations that must keep GPUs for a dependent."""
-        return set().union(*(self.other_ids(each.pod) for each in self.dependents.values()))
+        self._adopted_gpus: Counter[int] = Counter()
+        """The GPUs of the claims that `adopt_draws` has given to each allocation, by its ID."""
 
     @property
     def unpaid(self) -> list[Pod]:
         """The dependents with GPUs that no allocation holds."""
-        return [each.pod for each in self.dependents.values() if each.refusal]
+        return [each.pod for each in self.dependents.values() if each.is_unpaid]
 
     def other_ids(self, pod: Pod) -> set[int]:
         """Return the IDs of the holders of a payer's claims, except for its own allocation."""
         ids = filter(None, map(self._ids_by_claim.get, self._paid_claims(pod)))
         return set(ids) - {pod.allocation_id}
-
-    def is_supplement(self, allocation: Allocation) -> bool:
-        """Return whether an allocation is the supplement of a pod that still depends on it."""
-        pods = (each.pod for each in self.dependents.values())
-        return any(pod.supplement_agent == allocation.agent_id for pod in pods)
 
     def count_held(self, pod: Pod, holders: Iterable[Allocation]) -> int:
         """Return the GPUs that some holders have for a payer's claims."""
@@ -130,10 +127,45 @@ class ClaimHolders:
 
     def find_running(self, pod: Pod) -> None:
         """Find the former payers that still run and hold a payer's claims, as after a restart."""
-        for claim in self._paid_claims(pod):
-            if claim not in self._ids_by_claim:
-                for user in filter(self._has_surplus, self._view.claims.users(claim)):
-                    self._ids_by_claim[claim] = user.allocation_id
+        for claim in self._unheld_claims(pod):
+            for user in filter(self._has_surplus, self._view.claims.users(claim)):
+                self._ids_by_claim[claim] = user.allocation_id
+
+    def adopt_draws(self, pod: Pod) -> None:
+        """After a restart, let unused draws on a payer's node hold its claims. They may have done so before.
+
+        To release them and draw again could fail, as on a cordoned node.
+        """
+        claims = self._unheld_claims(pod)
+        draws = self._find_unused_draws(pod) if claims and pod.node else []
+        for claim in claims:
+            gpus = self._view.claims.count_gpus(pod, {claim})
+            has_room = (
+                draw for draw in draws if self._adopted_gpus[draw.id] + gpus <= draw.resources[GPU]
+            )
+            if gpus and (draw := next(has_room, None)):
+                self._adopted_gpus[draw.id] += gpus
+                self._ids_by_claim[claim] = draw.id
+
+    def _find_unused_draws(self, pod: Pod) -> list[Allocation]:
+        """Return the GPU draws on a pod's node and in its namespace that no other pod has a use for."""
+        view = self._view
+        draws = [
+            each
+            for each in view.allocations.on(pod.node)
+            if each.reservation_id and GPU in each.resources and each.agent_type == pod.namespace
+            if each.id not in view.occupancy.pods_by_allocation
+        ]
+        if not draws:
+            return []
+        others = [each for each in view.pods.items.values() if each.uid != pod.uid]
+        agents = {each.group for each in others if each.gated}
+        for other in (each for each in others if not each.has_succeeded):
+            agents |= {other.agent, other.supplement_agent}
+        return [draw for draw in draws if draw.agent_id not in agents]
+
+    def _unheld_claims(self, pod: Pod) -> list[str]:
+        return [claim for claim in self._paid_claims(pod) if claim not in self._ids_by_claim]
 
     def _has_surplus(self, pod: Pod) -> bool:
         allocation = self._view.allocations.get(pod.allocation_id)
@@ -156,21 +188,18 @@ class ClaimHolders:
             if not self._view.claims.has_managed_payer(claim):
                 self._ids_by_claim.pop(claim, None)
 
-    def reconcile_owner(self, pod: Pod) -> None:
-        """Queue the agent of a pod's own allocation, which may be its group."""
-        self._reconcile_all([pod.allocation_id])
-
     def _paid_claims(self, pod: Pod) -> list[str]:
-        return [claim for claim in gpu_claims(pod) if self._view.claims.is_payer(pod, claim)]
+        return [
+            claim for claim in sorted(gpu_claims(pod)) if self._view.claims.is_payer(pod, claim)
+        ]
 
     def _on_dependency_change(self, pod: Pod) -> None:
-        retained = self.retained_ids
-        changed_ids = self._view.allocations.retained ^ retained
-        self._view.allocations.retained = retained
-        self._reconcile_all({pod.allocation_id, *changed_ids, *self.other_ids(pod)})
-
-    def _reconcile_all(self, allocation_ids: Iterable[int]) -> None:
-        for allocation in filter(None, map(self._view.allocations.get, allocation_ids)):
+        allocations = self._view.allocations
+        pods = (each.pod for each in self.dependents.values())
+        retained = {holder_id: each for each in pods for holder_id in self.other_ids(each)}
+        changed_ids = (allocations.retained.keys() ^ retained.keys()) | self.other_ids(pod)
+        allocations.retained = retained
+        for allocation in filter(None, map(allocations.get, {pod.allocation_id, *changed_ids})):
             self._reconcile(allocation.agent_id)
 
 

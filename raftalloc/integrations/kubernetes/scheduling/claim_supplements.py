@@ -14,31 +14,25 @@ from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Rejected
 from raftalloc.integrations.kubernetes.model.naming import NAME_ATTRIBUTE
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
-from raftalloc.integrations.kubernetes.placement.node_assignments import rebind
+from raftalloc.integrations.kubernetes.placement.node_assignments import rebind, resize
 from raftalloc.integrations.kubernetes.scheduling.recharge import build_smallest_request
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
-def cached(view: View, pod: Pod) -> Allocation | None:
-    """Return a pod's supplement, if it has one."""
-    return _find_original(view.allocations.of(pod.supplement_agent))
-
-
-async def obtain(view: View, pod: Pod, gpus: int, *, may_exceed_quota: bool) -> Allocation:
-    """Return a pod's supplement, and request one if it has none. `fit` gives it its node and size.
+async def get_or_request(view: View, pod: Pod, gpus: int, *, may_exceed_quota: bool) -> Allocation:
+    """Return a pod's supplement, and request one if it has none. A new one may lack its node and size.
 
     Raises:
         Rejected: The request was refused.
     """
-    if existing := _find_original(await view.allocations.read(pod.supplement_agent)):
-        return existing
+    for existing in await view.allocations.read(pod.supplement_agent):
+        if not existing.replaces_id:
+            return existing
     if may_exceed_quota:
         return await _allocate(view, build_smallest_request(view, pod, pod.supplement_agent))
     if pod.node:
@@ -47,20 +41,26 @@ async def obtain(view: View, pod: Pod, gpus: int, *, may_exceed_quota: bool) -> 
     return await _allocate(view, _build_ordinary_request(view, pod, gpus))
 
 
-async def fit(view: View, supplement: Allocation, node: str, gpus: int) -> None:
-    """Charge a supplement for some GPUs of a node, even beyond a quota."""
-    if (supplement.node_id, supplement.resources.get(GPU)) != (node, gpus):
-        await rebind(view, supplement, node, {POD_SLOTS: 1, GPU: gpus})
-
-
-def _find_original(allocations: Iterable[Allocation]) -> Allocation | None:
-    return next((each for each in allocations if not each.replaces_id), None)
+async def move_and_resize(
+    view: View, supplement: Allocation, node: str, gpus: int, *, may_exceed_quota: bool
+) -> None:
+    """Charge a supplement for some GPUs of a node."""
+    amounts = {POD_SLOTS: 1, GPU: gpus}
+    is_resized = supplement.resources.get(GPU) != gpus
+    if is_resized and may_exceed_quota and not supplement.reservation_id:
+        await rebind(view, supplement, node, amounts)
+        return
+    if supplement.node_id != node:
+        await rebind(view, supplement, node)
+    if is_resized:
+        await resize(view, supplement, amounts)
 
 
 def _build_ordinary_request(view: View, pod: Pod, gpus: int, node: str = "") -> AllocateRequest:
     """Return a request that needs free GPUs and quota, and so can draw from a reservation."""
     request = build_smallest_request(view, pod, pod.supplement_agent)
     request.resources[GPU] = gpus
+    request.duration_ms = 0  # The pod's may outlast the reservation.
     request.terms.unplaced = False
     request.terms.tolerations.add()  # This matches any taint.
     if node:

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.caches.members import Members
+from raftalloc.integrations.kubernetes.placement.claim_victims import find_displaced
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
@@ -136,21 +137,19 @@ class PodScheduler:
         finally:
             # A failed request must not hold up evictions and moves.
             await self._supervise(agent, pods, allocations, owners)
-        await for_each(retained, self._supervisor.claim_growth.trim)
+        for holder in retained:
+            if delay := await self._supervisor.check_retained(holder):
+                self._queue.add_after(agent, delay)
         # A Job without pods still waits through its template, so keep its backoff and wait reports.
         expects_job_pods = self._view.jobs.of(agent) and all(pod.is_deleting for pod in pods)
         if not expects_job_pods and not any(pod.gated for pod in pods):
             self._requester.forget(agent)
 
     def _is_retained(self, allocation: Allocation) -> bool:
-        """Return whether an allocation that no pod owns must stay, to hold the GPUs of a claim.
-
-        If a former payer's is preempted, it makes way for a supplement with the current payer's priority.
-        """
-        if allocation.id not in self._view.allocations.retained:
-            return False
-        is_live = allocation.state == Allocation.STATE_LIVE
-        return is_live or self._supervisor.claim_growth.holders.is_supplement(allocation)
+        """Return whether an allocation that no pod owns must stay, to hold the GPUs of a claim."""
+        if allocation.state == Allocation.STATE_LIVE:
+            return allocation.id in self._view.allocations.retained
+        return find_displaced(self._view, allocation) is not None
 
     async def _serve_single(
         self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]

@@ -9,8 +9,8 @@ the kubelet has not applied yet is charged if possible, but never causes an evic
     The pod is unschedulable               free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend a Job that needs it
-    Its supplement is preempted or must
-    migrate                                the same
+    The holder of its claimed GPUs is
+    preempted or must migrate              the same
     The allocation is unknown              charge the pod again
     The pod does not finish terminating    stop charging it
 
@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
@@ -38,6 +39,7 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
+from raftalloc.integrations.kubernetes.placement.claim_victims import find_displaced
 from raftalloc.integrations.kubernetes.placement.node_assignments import (
     has_surplus_gpus,
     rebind,
@@ -49,7 +51,6 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     monotonic,
     unix_time,
 )
-from raftalloc.integrations.kubernetes.scheduling import claim_supplements
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
@@ -152,21 +153,23 @@ class Supervisor:
             if self.claim_growth.is_behind:
                 return CATCH_UP_SECONDS
             delays = [await self._check(holders.as_charged(pod, current), current)]
-            if dependent := holders.dependents.get(pod.key):
-                delays.append(await self._check_dependent(pod, current, dependent.refusal))
+            dependent = holders.dependents.get(pod.key)
+            if dependent and dependent.is_unpaid:
+                delays.append(self._report_refused_resize(pod, current, dependent.refusal))
             return min(filter(None, delays), default=None)
 
-    async def _check_dependent(
-        self, pod: Pod, allocation: Allocation, refusal: str
-    ) -> float | None:
-        """Check the claimed GPUs that a pod's allocation lacks. `refusal` is why they are unpaid, or ""."""
-        supplement = claim_supplements.cached(self._view, pod)
-        if supplement and allocation.state == Allocation.STATE_LIVE:
-            if supplement.state == Allocation.STATE_PREEMPTING:
-                return await self._preempt(pod, supplement)
-            if supplement.state == Allocation.STATE_MIGRATING and not pod.is_deleting:
-                return await self._evict_for_migration(pod, supplement)
-        return self._report_refused_resize(pod, allocation, refusal) if refusal else None
+    async def check_retained(self, holder: Allocation) -> float | None:
+        """Check an allocation that no pod owns, but that holds the GPUs of a pod's claim."""
+        pod = find_displaced(self._view, holder)
+        if pod is None:
+            await self.claim_growth.trim(holder)
+            return None
+        own = self._view.allocations.get(pod.allocation_id)
+        if own is None or own.state != Allocation.STATE_LIVE:
+            return EVICTION_RETRY_SECONDS  # The check of its own allocation evicts the pod.
+        if holder.state == Allocation.STATE_PREEMPTING:
+            return await self._preempt(pod, holder)
+        return None if pod.is_deleting else await self._evict_for_migration(pod, holder)
 
     async def _check(self, pod: Pod, allocation: Allocation) -> float | None:
         if allocation.state == Allocation.STATE_WAITING:  # It is stale, or from a backup.
@@ -481,6 +484,8 @@ def _amounts_in_use(pod: Pod, allocation: Allocation) -> dict[str, int]:
     amounts = Counter(pod.node_resources)
     for kind in pod.charge.resources:  # No pod is evicted because its claims were counted late.
         amounts[kind] = min(amounts[kind], allocation.resources.get(kind, 0))
+    if pod.claims and allocation.reservation_id:  # Nor because a draw cannot give up its GPUs.
+        amounts[GPU] = allocation.resources.get(GPU, 0)
     if is_moving and pod.actual is None:
         return dict(+amounts)  # It starts there with these.
     actual = Counter(pod.actual)

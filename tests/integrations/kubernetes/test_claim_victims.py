@@ -1,0 +1,115 @@
+"""A pod is preempted for claimed GPUs only if every pod that uses them can leave."""
+
+import pytest
+
+from tests.integrations.kubernetes.gpus import ONE, URGENT, start
+from tests.integrations.kubernetes.jobs import terminating
+from tests.integrations.kubernetes.sharing import (
+    await_retention,
+    other_namespace,
+    start_with_supplement,
+)
+from tools.support.kubernetes.devices import request
+from tools.support.kubernetes.plane import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def protect(site, name):
+    """Give a pod a disruption budget that forbids its eviction."""
+    site.set_phase(name, "Running")
+    site.plane.patch(f"{site.path}/pods/{name}", {"metadata": {"labels": {"keep": "yes"}}})
+    path = f"apis/policy/v1/namespaces/{site.namespace}/poddisruptionbudgets"
+    spec = {"minAvailable": 1, "selector": {"matchLabels": {"keep": "yes"}}}
+    site.plane.create(path, {"metadata": {"name": "keep"}, "spec": spec})
+    eventually(lambda: site.plane.get(f"{path}/keep")["status"]["currentHealthy"])
+
+
+@pytest.mark.parametrize("form", ["template", pytest.param("named", marks=pytest.mark.heavy)])
+def test_preemption_of_a_supplement_evicts_its_pod_before_the_preemptor_starts(site, gpus, form):
+    gpus.add_node("A100")
+    start_with_supplement(site, gpus, form)
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
+        site.await_event("b", "Preempted")
+        assert rival.is_gated("urgent")
+        site.remove("b")
+        rival.await_node("urgent")
+
+
+@pytest.mark.heavy
+def test_disruption_budget_turns_preemption_from_a_supplement_to_another_victim(site, gpus):
+    gpus.add_node("A100", "A100")
+    start_with_supplement(site, gpus, priorityClassName="test-low")
+    protect(site, "b")
+    here = {"select": {"site": site.namespace}}
+    with other_namespace(site, "victim") as victim, other_namespace(site, "rival") as rival:
+        start(victim, "victim", **here, **ONE)
+        rival.add_pod("urgent", **here, **ONE, **URGENT)
+        eventually(lambda: victim.remove(*terminating(victim)) or rival.placed())
+    assert gpus.charged() == 1
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("is_reserved", [False, True], ids=["successor-draws", "holder-draws"])
+def test_holder_is_not_evicted_while_a_pod_of_higher_priority_uses_its_gpu(site, gpus, is_reserved):
+    gpus.add_node("A100")
+    gpus.limit(1)
+    shared = gpus.add_claim("shared", request())
+    if is_reserved:
+        gpus.reserve("cpu=1")
+    start(site, "a", priorityClassName="test-low", **shared)
+    if not is_reserved:
+        gpus.reserve("cpu=1")
+    start(site, "b", **shared, **URGENT)
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("ordinary", select={"site": site.namespace}, **ONE)
+        assert "higher priority shares its claim" in site.await_event("a", "EvictionBlocked")
+        assert not terminating(site)
+
+
+@pytest.mark.parametrize("draws", [False, pytest.param(True, marks=pytest.mark.heavy)])
+def test_no_sharer_is_evicted_if_a_disruption_budget_protects_another(site, gpus, draws):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    if draws:
+        gpus.reserve("cpu=2")
+    start(site, "b", **shared)
+    start(site, "c", **shared)
+    site.remove("a")
+    protect(site, "c")
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
+        eventually(lambda: site.events("b", "EvictionBlocked") or terminating(site))
+        assert not terminating(site)
+
+
+@pytest.mark.heavy
+def test_payer_is_preempted_for_cpu_although_a_disruption_budget_protects_a_sharer(site, gpus):
+    gpus.add_node("A100", cpu=4)
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", cpu=3, **shared)
+    start(site, "b", **shared)
+    protect(site, "b")
+    site.add_pod("urgent", cpu=3, **URGENT)
+    eventually(lambda: site.remove(*terminating(site)) or "urgent" in site.placed())
+    assert site.placed().keys() == {"b", "urgent"}
+    gpus.await_charge(1)
+
+
+@pytest.mark.heavy
+def test_preemptor_keeps_its_request_while_the_draws_that_share_a_claim_leave(site, gpus):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    gpus.reserve("cpu=3")
+    for name in "bcd":
+        start(site, name, **shared)
+    site.remove("a")
+    await_retention(site, "a")
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
+        eventually(lambda: site.remove(*terminating(site)) or rival.placed())
+        assert not site.placed()
+        assert rival.logged("Granted")["urgent"] == 1
