@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 RENEWALS_MAX: Final = 3
 """A renewal can be late too. If all are, the handle reports an unconfirmed lease."""
 ESTIMATED_REMAINDER_MIN: Final = 1 / 3
-"""The least fraction of a lease that is assumed to be left, so that a wrong wall clock causes no warning."""
+"""The least fraction of a lease that is assumed to be left, so that a wrong clock causes no immediate warning."""
 
 
 async def renew_if_late(client: Client, decision: Decision, deadline: WaitDeadline) -> Decision:

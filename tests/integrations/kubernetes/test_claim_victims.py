@@ -3,12 +3,13 @@
 import pytest
 
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
-from tests.integrations.kubernetes.jobs import terminating
+from tests.integrations.kubernetes.jobs import queue_job, terminating
 from tests.integrations.kubernetes.sharing import (
     await_retention,
     other_namespace,
     start_with_supplement,
 )
+from tests.integrations.kubernetes.site import PRIORITY_CLASSES
 from tools.support.kubernetes.devices import request
 from tools.support.kubernetes.plane import eventually
 
@@ -64,7 +65,7 @@ def test_holder_is_not_evicted_while_a_pod_of_higher_priority_uses_its_gpu(site,
     start(site, "b", **shared, **URGENT)
     with other_namespace(site, "rival") as rival:
         rival.add_pod("ordinary", select={"site": site.namespace}, **ONE)
-        assert "higher priority shares its claim" in site.await_event("a", "EvictionBlocked")
+        assert "pod b shares its claim" in site.await_event("a", "EvictionBlocked")
         assert not terminating(site)
 
 
@@ -86,16 +87,17 @@ def test_no_sharer_is_evicted_if_a_disruption_budget_protects_another(site, gpus
 
 
 @pytest.mark.heavy
-def test_payer_is_preempted_for_cpu_although_a_disruption_budget_protects_a_sharer(site, gpus):
-    gpus.add_node("A100", cpu=4)
+@pytest.mark.parametrize("claim", [{}, ONE], ids=["without-gpu", "with-free-gpu"])
+def test_payer_is_preempted_for_cpu_although_a_budget_protects_a_sharer(site, gpus, claim):
+    gpus.add_node("A100", "A100", cpu=4)
     shared = gpus.add_claim("shared", request())
     start(site, "a", cpu=3, **shared)
     start(site, "b", **shared)
     protect(site, "b")
-    site.add_pod("urgent", cpu=3, **URGENT)
+    site.add_pod("urgent", cpu=3, **claim, **URGENT)
     eventually(lambda: site.remove(*terminating(site)) or "urgent" in site.placed())
     assert site.placed().keys() == {"b", "urgent"}
-    gpus.await_charge(1)
+    gpus.await_charge(1 + bool(claim))
 
 
 @pytest.mark.heavy
@@ -113,3 +115,66 @@ def test_preemptor_keeps_its_request_while_the_draws_that_share_a_claim_leave(si
         eventually(lambda: site.remove(*terminating(site)) or rival.placed())
         assert not site.placed()
         assert rival.logged("Granted")["urgent"] == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "size"),
+    [
+        ("replicaset", 2),
+        pytest.param("replicaset", 1, marks=pytest.mark.heavy),
+        pytest.param("job", 3, marks=pytest.mark.heavy),
+    ],
+)
+def test_replacements_do_not_keep_a_claim_from_its_preemptor(site, gpus, kind, size):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    if kind == "job":
+        queue_job(site, "train", size, pod=shared)
+    else:
+        spec = {"replicas": size, "selector": {"matchLabels": {"app": "test"}}}
+        body = {"metadata": {"name": "web"}, "spec": spec | {"template": site.template(**shared)}}
+        site.plane.create(f"apis/apps/v1/namespaces/{site.namespace}/replicasets", body)
+    site.await_agreement(size)
+    evicted = set()
+
+    def has_preempted():
+        site.remove(*evicted & terminating(site))  # A pod takes one round to terminate.
+        evicted.update(terminating(site))
+        return rival.placed() or len(evicted) > size
+
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
+        eventually(has_preempted, interval=0.5)
+        assert len(evicted) == size
+    eventually(lambda: len(site.placed()) == size)
+
+
+@pytest.mark.heavy
+def test_preemptor_outranks_a_sharer_within_one_of_raftallocs_priorities(site, gpus):
+    for value in (100, 200, 300):
+        gpus.create(PRIORITY_CLASSES, {"metadata": {"name": f"test-{value}"}, "value": value})
+    gpus.add_node("A100")
+    gpus.reserve("cpu=1")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", priorityClassName="test-100", **shared)
+    start(site, "b", priorityClassName="test-200", **shared)
+    with other_namespace(site, "rival") as rival:
+        here = {"site": site.namespace}
+        rival.add_pod("urgent", select=here, priorityClassName="test-300", **ONE)
+        eventually(lambda: site.remove(*terminating(site)) or rival.placed())
+        assert not site.placed()
+
+
+@pytest.mark.heavy
+def test_gang_with_roles_evicts_no_sharer_if_a_budget_protects_another(site, gpus):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    start(site, "b", **shared)
+    protect(site, "b")
+    with other_namespace(site, "rival") as rival:
+        member = {"group": "pair", "size": 2, "select": {"site": site.namespace}, **URGENT}
+        rival.add_pod("driver", **member)
+        rival.add_pod("worker", **member, **ONE)
+        eventually(lambda: site.events("a", "EvictionBlocked") or terminating(site))
+        assert not terminating(site)

@@ -113,3 +113,38 @@ def test_draw_is_not_evicted_when_a_pod_without_the_gate_joins_its_claim(site, g
     start(site, "debug", schedulingGates=[], **start_on_a_reserved_gpu(site, gpus))
     eventually(lambda: site.events("a", "ResizeRejected") or terminating(site))
     assert not terminating(site)
+
+
+@pytest.mark.parametrize("reserved", [2, pytest.param(1, marks=pytest.mark.heavy)])
+def test_claim_is_charged_once_if_two_waiting_pods_are_granted_its_gpu(site, gpus, reserved):
+    gpus.add_node("A100", "A100")
+    gpus.reserve(f"gpu={reserved}")
+    shared = gpus.add_claim("shared", request())
+    start(site, "first", **ONE)
+    start(site, "second", **ONE)
+    for name, priority in {"a": "", "b": "test-non-preempting"}.items():
+        site.add_pod(name, priorityClassName=priority, **shared)
+        site.await_event(name, "Queued")
+    site.system.kill_controller()
+    site.remove("first", "second")
+    site.system.start()
+    eventually(lambda: site.placed().keys() == {"a", "b"})
+    gpus.await_charge(1)
+
+
+@pytest.mark.heavy
+def test_holders_of_two_sizes_keep_their_claims_through_a_restart(site, gpus):
+    gpus.add_node(*["A100"] * 5)
+    gpus.limit(3)
+    gpus.reserve("gpu=3")
+    claims = {size: gpus.add_claim(f"shared-{size}", request(size)) for size in (1, 2)}
+    for size in (2, 1):
+        start(site, f"a{size}", **claims[size])
+    for size in (1, 2):
+        start(site, f"b{size}", **claims[size])
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    site.remove("a1", "a2")
+    restart(site)
+    gpus.await_charge(3)
+    assert not site.logged("Granted")["other"]

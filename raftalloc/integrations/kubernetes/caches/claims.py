@@ -21,7 +21,7 @@ from raftalloc.integrations.kubernetes.model.claims import project_claim, projec
 from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
 from raftalloc.integrations.kubernetes.model.pods import parse_time, with_charge
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
-from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, unix_time
+from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, monotonic, unix_time
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _REVIEW_SECONDS: Final = 0.5
 """Changes that may concern any pod or Job are collected for this long."""
+CLOSED_SECONDS: Final = 30.0
+"""No pod joins a claim for this long after a preemption for its GPUs, while its other pods follow."""
 _log = get_logger(__name__)
 
 
@@ -89,6 +91,8 @@ class Claims:
         self._payers: dict[str, _User] = {}
         self._lapsed: dict[str, int] = {}
         """The ID of each user's allocation that has ended, by the pod's key."""
+        self._closed_until: dict[str, float] = {}
+        """The event loop time until which each claim takes no new pods, by key."""
         self._listeners: list[Callable[[], None]] = []
         self._reviews = WorkQueue("claims", self._review)  # Its only key is "".
         pods.amend = self._amend_pod
@@ -101,6 +105,13 @@ class Claims:
         """Pass a pod's claims on to their other users, because its allocation has ended."""
         self._lapsed[pod.key] = pod.allocation_id
         self._pods.refresh([pod.key])
+
+    def close(self, claims: Iterable[str]) -> None:
+        """Keep new pods off some claims for a while, or replacements would keep their GPUs from a preemptor."""
+        for claim in claims:
+            self._closed_until[claim] = monotonic() + CLOSED_SECONDS
+            self._pods.refresh(self._users.get(claim, ()))
+        self._schedule_review()
 
     def has_lapsed(self, pod: Pod) -> bool:
         return self._lapsed.get(pod.key) == pod.allocation_id
@@ -148,6 +159,10 @@ class Claims:
         self._reviews.add_after("", _REVIEW_SECONDS)
 
     async def _review(self, _key: str) -> None:
+        now = monotonic()
+        self._closed_until = {key: end for key, end in self._closed_until.items() if end > now}
+        if self._closed_until:
+            self._reviews.add_after("", min(self._closed_until.values()) - now)
         self._pods.refresh([key for key, pod in self._pods.items.items() if pod.claims])
         for listener in self._listeners:
             listener()
@@ -190,6 +205,9 @@ class Claims:
             self._payers[claim] = min(users.values())
         else:
             del self._users[claim]
+        if claim in self._closed_until and all(each.is_waiting for each in users.values()):
+            del self._closed_until[claim]
+            self._schedule_review()  # A Job may wait for it.
         return self._payers.get(claim) != previous
 
     def charge(self, pod: Pod, paid: Container[str] = ()) -> Pod:
@@ -222,6 +240,9 @@ class Claims:
             return charge
         payer = self._payers.get(reference.claim)
         other_payer = payer if payer and payer.key != pod.key else None
+        if pod.gated and reference.claim in self._closed_until:
+            name = reference.claim.partition("/")[2]
+            return Charge(problem=f"The pods that use ResourceClaim {name} are being preempted")
         if other_payer and other_payer.cannot_pay and not pod.node:
             # That pod still takes the GPUs from their node, but no quota is charged for them.
             charge = replace(charge, requests=Counter())

@@ -37,7 +37,7 @@ class Charge:
         has_uncharged: Whether they ask for devices that are not counted.
         relies_on_payer: Whether one of them is free only because an admitted pod is charged for it.
         awaits_claim: Whether Kubernetes has yet to create one of them from its template.
-        problem: The missing object that keeps the pod from starting, or "".
+        problem: Why the pod cannot start with them, such as a missing object, or "".
     """
 
     resources: Counter[str] = field(default_factory=Counter)

@@ -8,8 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftalloc.api.v1.allocator_pb2 import ExplainRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.quantities import GPU
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.model.pods import priority_class
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
-def find_displaced(view: View, holder: Allocation) -> Pod | None:
+def find_pod_to_evict(view: View, holder: Allocation) -> Pod | None:
     """Return the pod that must leave with a preempted or migrating holder, which no pod owns.
 
     A former payer's allocation may have a lower priority than the pod that now depends on it. If the result
@@ -30,12 +32,31 @@ def find_displaced(view: View, holder: Allocation) -> Pod | None:
     if pod is None or is_owned or holder.state == Allocation.STATE_LIVE:
         return None
     preemptor = view.allocations.get(holder.preemptor_id)
-    is_outranked = preemptor is not None and is_outranked_by(pod, preemptor)
+    is_outranked = preemptor is not None and is_outranked_by(view, pod, preemptor)
     return pod if is_outranked or holder.agent_id == pod.supplement_agent else None
 
 
-def is_outranked_by(pod: Pod, preemptor: Allocation) -> bool:
-    return priority_class(pod.rank) < preemptor.priority
+def is_outranked_by(view: View, pod: Pod, preemptor: Allocation) -> bool:
+    if priority_class(pod.rank) != preemptor.priority:
+        return priority_class(pod.rank) < preemptor.priority
+    # Kubernetes has more priorities than raftalloc, and only the preemptor's pods show which it has.
+    agent = preemptor.agent_id
+    templates = (job.pod for job in view.jobs.of(agent))
+    members = (each for each in view.pods.items.values() if agent in (each.agent, each.group))
+    return any(each.rank > pod.rank for each in (*templates, *members))
+
+
+async def lacks_gpus(view: View, preemptor_id: int) -> bool:
+    """Return whether a preemptor waits for GPUs. If that is unknown, assume so."""
+    if preemptor_id <= 0:
+        return True
+    request = ExplainRequest(request_id=preemptor_id, without_estimate=True)
+    try:
+        explanation = await view.client.allocator.explain(request)
+    except (Forbidden, InvalidRequest, Rejected):
+        return True
+    kinds = {blocker.kind.partition(":")[0] for blocker in explanation.blockers} - {""}
+    return GPU in kinds or not kinds
 
 
 def find_sharers(

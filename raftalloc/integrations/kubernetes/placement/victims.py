@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import ReplaceVictimsRequest
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.placement.claim_victims import (
-    find_displaced,
+    find_pod_to_evict,
     find_sharers,
     is_outranked_by,
+    lacks_gpus,
 )
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
@@ -61,8 +61,8 @@ class VictimReview:
         """Return whether a victim has a pod that is not terminating yet."""
         occupancy = self._view.occupancy
         pods = (*occupancy.on(victim.node_id), *occupancy.unbound())
-        if displaced := find_displaced(self._view, victim):
-            return not displaced.is_deleting
+        if dependent := find_pod_to_evict(self._view, victim):
+            return not dependent.is_deleting
         return any(pod.owns(victim) and not pod.is_deleting for pod in pods)
 
     async def should_evict(self, allocation: Allocation) -> bool:
@@ -110,39 +110,39 @@ class VictimReview:
         """Like `find_stuck`, but also with the pods that use the victims' claimed GPUs."""
         pods = self._find_pods(victims)
         sharers = find_sharers(self._view, pods, victims)
-        protected: set[str] = set()
-        if sharers:
-            (request,) = await self._view.client.allocator.get_many([preemptor])
-            if request and GPU not in request.resources:
-                sharers = []
-            protected = {
-                sharer.uid
-                for pod, sharer in sharers
-                if request and sharer.rank > pod.rank and not is_outranked_by(sharer, request)
-            }
+        if not (sharers and await lacks_gpus(self._view, preemptor)):
+            return await self.find_stuck(pods)
+        (request,) = await self._view.client.allocator.get_many([preemptor])
+        # raftalloc has already found that the preemptor outranks each victim's own pod.
+        refusals = {
+            sharer.uid: f"pod {sharer.name} shares its claim, and the preemptor does not outrank that"
+            for pod, sharer in sharers
+            if request and sharer.rank > pod.rank
+            if not is_outranked_by(self._view, sharer, request)
+        }
         by_uid = {pod.uid: pod for pod in (*(sharer for _, sharer in sharers), *pods)}
-        return await self.find_stuck(list(by_uid.values()), protected)
+        return await self.find_stuck(list(by_uid.values()), refusals)
 
     def _find_pods(self, victims: Mapping[int, Allocation]) -> list[Pod]:
         """Return the pods that leave with some victims, each with its victim's ID as its allocation."""
         nodes = {victim.node_id for victim in victims.values()}
         on_nodes = (pod for node in nodes for pod in self._view.occupancy.on(node))
-        displaced = [
+        dependents = [
             replace(pod, allocation_id=victim.id)
             for victim in victims.values()
-            if (pod := find_displaced(self._view, victim))
+            if (pod := find_pod_to_evict(self._view, victim))
         ]
-        return [*displaced, *(pod for pod in on_nodes if pod.allocation_id in victims)]
+        return [*dependents, *(pod for pod in on_nodes if pod.allocation_id in victims)]
 
     async def find_stuck(
-        self, pods: Sequence[Pod], protected: Iterable[str] = ()
+        self, pods: Sequence[Pod], refusals: Mapping[str, str] | None = None
     ) -> dict[int, Pod]:
         """Remember and return those of a preemptor's victims that cannot leave, by allocation ID.
 
-        `protected` has the UIDs of the pods that the preemptor does not outrank.
+        `refusals` has any known reasons why pods must stay, by UID.
         """
         blocked = await self._disruptions.find_blocked(pods)
-        blocked |= dict.fromkeys(protected, "a pod of higher priority shares its claim")
+        blocked.update(refusals or {})
         stuck = {pod.allocation_id: pod for pod in pods if pod.uid in blocked or _is_overdue(pod)}
         reasons = {allocation_id: blocked.get(pod.uid, "") for allocation_id, pod in stuck.items()}
         self._remember(reasons, reviewed={pod.allocation_id for pod in pods})

@@ -7,7 +7,7 @@ and raftalloc decides again once the claim is charged. The time before the contr
 The GPUs may have gone back to a reservation, which keeps its quota when a grant ends. To charge them beyond
 the quota would then let the namespace use them twice. So a gap is dealt with in two steps:
 
-1. `close` ends the void draws from reservations, while claims are charged only within their quotas.
+1. `close` ends the void draws from reservations, while such claims are charged only within their quotas.
 2. `void_grants` ends any other void grants that are in the way, once claims may exceed their quotas.
 """
 
@@ -69,6 +69,19 @@ class ClaimGaps:
 
     def is_valid(self, grant: Allocation) -> bool:
         return not (grant.id in self._void_ids or grant.id in self._revoked_ids)
+
+    async def read_lost_holders(self, pod: Pod) -> list[Allocation]:
+        """Return the allocations whose ends opened the gaps of a pod's claims, as far as they are known."""
+        claims = gpu_claims(pod)
+        ids = [key for key, held in self.claims_by_holder.items() if held & claims]
+        ended = [await self._view.allocations.look_up(allocation_id) for allocation_id in ids]
+        return [each for each in ended if GPU in each.resources]
+
+    async def may_exceed_quota(self, pod: Pod) -> bool:
+        """Return False while the GPUs that a pod lacks may have gone back to a reservation."""
+        lost = await self.read_lost_holders(pod)
+        is_unreserved = bool(lost) and not any(each.reservation_id for each in lost)
+        return is_unreserved or not self.is_any_open
 
     async def close(self, used_claims: set[str]) -> None:
         """Close the open gaps, and take reserved GPUs back for the claims that are still in use."""

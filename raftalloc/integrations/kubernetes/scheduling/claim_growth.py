@@ -221,15 +221,15 @@ class ClaimGrowth:
         if self.gaps.is_starting:
             self.holders.adopt_draws(pod)
         holders = await self._read_holders(pod)
-        if any(each.reservation_id and each.id in self._sharers for each in holders):
-            # Its pod still runs, and a draw may be unable to give up its GPUs.
-            return "another pod's draw from a reservation holds one of its claims"
+        if any(each.reservation_id for each in holders + await self.gaps.read_lost_holders(pod)):
+            # The reservation would keep its quota, so the GPUs would need quota twice.
+            return "the GPUs of one of its claims were drawn from a reservation"
         is_held = self.holders.count_held(pod, holders) >= missing
-        may_exceed_quota = is_held or not self.gaps.is_any_open
+        may_exceed_quota = is_held or await self.gaps.may_exceed_quota(pod)
         try:
             if pod.node:
                 await self._update_node(pod.node)  # The GPUs may have been subtracted from it.
-            if may_exceed_quota and self._can_rebind(allocation, holders):
+            if may_exceed_quota and not (allocation.reservation_id or view.pins_pods):
                 await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
             else:
                 await resize(view, allocation, {**allocation.resources, GPU: pod.resources[GPU]})
@@ -237,14 +237,6 @@ class ClaimGrowth:
             return str(error)
         await self._read_holders(pod)  # One may have ended meanwhile, which opens a gap.
         return ""
-
-    def _can_rebind(self, allocation: Allocation, holders: Sequence[Allocation]) -> bool:
-        """Return whether a move can enlarge an allocation, with quota that its holders then give back.
-
-        A move cannot enlarge a draw, and a reservation keeps its quota when a draw ends.
-        """
-        has_draw = any(each.reservation_id for each in (allocation, *holders))
-        return not (has_draw or self._view.pins_pods)
 
     async def _hold_elsewhere(
         self, pod: Pod, allocation: Allocation, missing: int, refusal: str
@@ -256,6 +248,7 @@ class ClaimGrowth:
         """
         view = self._view
         holders = await self._read_holders(pod)
+        may_exceed_quota = await self.gaps.may_exceed_quota(pod)
         current = view.pods.items.get(pod.key)
         if current is None or current.charge != pod.charge:
             return refusal  # Its holders may be another payer's now. `_charge` runs again.
@@ -263,9 +256,9 @@ class ClaimGrowth:
         needed = missing - self.holders.count_held(pod, others)
         if needed <= 0:
             return ""
-        may_exceed_quota = not self.gaps.is_any_open
         has_supplement = len(others) < len(holders)
-        was_move_refused = may_exceed_quota and self._can_rebind(allocation, holders)
+        has_draw = any(each.reservation_id for each in (allocation, *holders))
+        was_move_refused = may_exceed_quota and not has_draw
         if view.pins_pods or (was_move_refused and not has_supplement):
             return refusal  # A supplement would be refused for the same reason.
         try:

@@ -140,12 +140,14 @@ class ClaimHolders:
         draws = self._find_unused_draws(pod) if claims and pod.node else []
         for claim in claims:
             gpus = self._view.claims.count_gpus(pod, {claim})
-            has_room = (
-                draw for draw in draws if self._adopted_gpus[draw.id] + gpus <= draw.resources[GPU]
-            )
-            if gpus and (draw := next(has_room, None)):
-                self._adopted_gpus[draw.id] += gpus
-                self._ids_by_claim[claim] = draw.id
+            unused = {draw.id: draw.resources[GPU] - self._adopted_gpus[draw.id] for draw in draws}
+            fitting = [draw_id for draw_id in unused if 0 < gpus <= unused[draw_id]]
+            if fitting:
+                smallest_id = min(
+                    fitting, key=unused.__getitem__
+                )  # A larger claim may need another.
+                self._adopted_gpus[smallest_id] += gpus
+                self._ids_by_claim[claim] = smallest_id
 
     def _find_unused_draws(self, pod: Pod) -> list[Allocation]:
         """Return the GPU draws on a pod's node and in its namespace that no other pod has a use for."""
@@ -162,6 +164,7 @@ class ClaimHolders:
         agents = {each.group for each in others if each.gated}
         for other in (each for each in others if not each.has_succeeded):
             agents |= {other.agent, other.supplement_agent}
+        agents.update(job.pod.group for job in view.jobs.cache.items.values() if job.is_suspended)
         return [draw for draw in draws if draw.agent_id not in agents]
 
     def _unheld_claims(self, pod: Pod) -> list[str]:

@@ -172,9 +172,8 @@ class NodeDiscovery:
             # It does not follow a deleting pod, nor any under older rules. It covers only what it has here.
             if allocation.node_id == pod.node:
                 amounts.subtract(dict(allocation.resources))
-                if (
-                    not self._view.pins_pods
-                ):  # Another allocation holds the claimed GPUs that it lacks.
+                if not self._view.pins_pods:
+                    # Another allocation holds the claimed GPUs that it lacks.
                     amounts.subtract(pod.charge.resources)
         return +amounts  # Only the positive amounts.
 

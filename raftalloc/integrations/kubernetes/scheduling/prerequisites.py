@@ -49,7 +49,7 @@ class Prerequisites:
         return bool(problem)
 
     def lacks_claim(self, agent: str, pods: Sequence[Pod]) -> bool:
-        """Return whether a claim, its template or its class is missing. Its arrival changes the pods."""
+        """Return whether a claim is missing or closed, or lacks its class. A remedy changes the pods."""
         problem = next(filter(None, (pod.charge.problem for pod in pods)), "")
         if problem:
             self._report(agent, pods, "WaitingForClaim", problem, warning=True)

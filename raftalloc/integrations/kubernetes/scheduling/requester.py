@@ -44,6 +44,7 @@ from raftalloc.integrations.kubernetes.scheduling.causes import (
     find_unadvertised_resource,
     find_unmatched_selector,
 )
+from raftalloc.integrations.kubernetes.scheduling.claim_draws import SharedDraws
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
@@ -114,6 +115,7 @@ class Requester:
         self._allocator = view.client.allocator
         self._allocations = view.allocations
         self._affinity = AffinityBuilder(view)
+        self._shared_draws = SharedDraws(view)
         self._batch_ready: asyncio.Event | None = None
         self._backoffs: dict[str, _Backoff] = {}
         self._labelled: dict[str, int] = {}
@@ -368,6 +370,8 @@ class Requester:
         is_live = allocation.state == Allocation.STATE_LIVE
         if not (is_live and self._supervisor.claim_growth.gaps.is_valid(allocation)):
             return False
+        if self._shared_draws.is_duplicate(pod, allocation):
+            return False
         approval = self.handover.approval_of(pod)
         # An approved request leaves out the kinds that no node has yet.
         omitted_kinds = approval.unknown_kinds if approval else ()
@@ -389,6 +393,9 @@ class Requester:
         """Ungate each pod with its allocation, and end the reports on the agent's wait."""
         if not await self._supervisor.claim_growth.confirm(pairs):
             self.queue.add(agent)  # The next reconciliation releases the void grants.
+            return
+        if not self._shared_draws.try_start(pairs):
+            self.queue.add_after(agent, CATCH_UP_SECONDS)
             return
         has_waited = self.waits.stop(agent)
         approval = self.handover.approvals.get(agent)

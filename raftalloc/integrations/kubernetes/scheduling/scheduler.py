@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.caches.members import Members
-from raftalloc.integrations.kubernetes.placement.claim_victims import find_displaced
+from raftalloc.integrations.kubernetes.placement.claim_victims import find_pod_to_evict
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
@@ -149,7 +149,7 @@ class PodScheduler:
         """Return whether an allocation that no pod owns must stay, to hold the GPUs of a claim."""
         if allocation.state == Allocation.STATE_LIVE:
             return allocation.id in self._view.allocations.retained
-        return find_displaced(self._view, allocation) is not None
+        return find_pod_to_evict(self._view, allocation) is not None
 
     async def _serve_single(
         self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]

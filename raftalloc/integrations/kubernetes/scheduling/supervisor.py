@@ -39,7 +39,7 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
-from raftalloc.integrations.kubernetes.placement.claim_victims import find_displaced
+from raftalloc.integrations.kubernetes.placement.claim_victims import find_pod_to_evict, lacks_gpus
 from raftalloc.integrations.kubernetes.placement.node_assignments import (
     has_surplus_gpus,
     rebind,
@@ -53,6 +53,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
 )
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
 from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
+from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
@@ -160,7 +161,7 @@ class Supervisor:
 
     async def check_retained(self, holder: Allocation) -> float | None:
         """Check an allocation that no pod owns, but that holds the GPUs of a pod's claim."""
-        pod = find_displaced(self._view, holder)
+        pod = find_pod_to_evict(self._view, holder)
         if pod is None:
             await self.claim_growth.trim(holder)
             return None
@@ -284,10 +285,19 @@ class Supervisor:
         if should_evict and not pod.is_deleting:
             if not await self._preemptors.confirm(allocation):
                 return _CONFIRM_SECONDS
+            await self._close_claims(pod, allocation)
             await self._evict(pod, "Preempted", message)
+        elif should_evict:
+            await self._close_claims(pod, allocation)
         elif refusal := self.victims.refusals.get(allocation.id):
             self._report_blocked(pod, message, refusal)
         return EVICTION_RETRY_SECONDS
+
+    async def _close_claims(self, pod: Pod, victim: Allocation) -> None:
+        """Keep a victim's replacement from joining the shared claims whose GPUs the preemptor needs."""
+        claims = shared_claims(pod) if GPU in victim.resources else set()
+        if claims and await lacks_gpus(self._view, victim.preemptor_id):
+            self._view.claims.close(claims)
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
