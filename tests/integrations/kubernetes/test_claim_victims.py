@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftalloc.integrations.kubernetes.caches.claims import CLOSED_SECONDS
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import queue_job, terminating
 from tests.integrations.kubernetes.sharing import (
@@ -178,3 +179,16 @@ def test_gang_with_roles_evicts_no_sharer_if_a_budget_protects_another(site, gpu
         rival.add_pod("worker", **member, **ONE)
         eventually(lambda: site.events("a", "EvictionBlocked") or terminating(site))
         assert not terminating(site)
+
+
+@pytest.mark.heavy
+def test_claim_opens_again_once_its_preemptor_is_deleted(site, gpus):
+    gpus.add_node("A100")
+    shared = gpus.add_claim("shared", request())
+    start(site, "a", **shared)
+    with other_namespace(site, "rival") as rival:
+        rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
+        site.await_event("a", "Preempted")
+        site.add_pod("replacement", **shared)
+        site.await_event("replacement", "WaitingForClaim")
+    eventually(lambda: "replacement" in site.placed(), CLOSED_SECONDS / 2)

@@ -148,3 +148,15 @@ def test_holders_of_two_sizes_keep_their_claims_through_a_restart(site, gpus):
     restart(site)
     gpus.await_charge(3)
     assert not site.logged("Granted")["other"]
+
+
+@pytest.mark.heavy
+def test_group_does_not_take_its_claim_to_a_node_whose_gpus_are_reserved(site, gpus):
+    for _ in range(2):
+        gpus.add_node(*["A100"] * 4)
+    gpus.reserve("gpu=4")
+    shared = gpus.add_claim("shared", request())
+    for name in "abcd":
+        site.add_pod(name, group="team", size=4, **shared)
+    eventually(lambda: len(site.placed()) == 4)
+    gpus.await_charge(1)

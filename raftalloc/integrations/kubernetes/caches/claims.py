@@ -56,6 +56,13 @@ class _User(NamedTuple):
     key: str
 
 
+class _Closure(NamedTuple):
+    """A claim takes no new pods until this event loop time, or until its preemptor stops waiting."""
+
+    preemptor_id: int
+    ends_at: float
+
+
 def _to_user(pod: Pod, *, has_lapsed: bool) -> _User:
     end = parse_time(pod.created) + pod.duration_ms / 1000 if pod.duration_ms else math.inf
     return _User(
@@ -91,8 +98,7 @@ class Claims:
         self._payers: dict[str, _User] = {}
         self._lapsed: dict[str, int] = {}
         """The ID of each user's allocation that has ended, by the pod's key."""
-        self._closed_until: dict[str, float] = {}
-        """The event loop time until which each claim takes no new pods, by key."""
+        self._closures: dict[str, _Closure] = {}
         self._listeners: list[Callable[[], None]] = []
         self._reviews = WorkQueue("claims", self._review)  # Its only key is "".
         pods.amend = self._amend_pod
@@ -106,12 +112,22 @@ class Claims:
         self._lapsed[pod.key] = pod.allocation_id
         self._pods.refresh([pod.key])
 
-    def close(self, claims: Iterable[str]) -> None:
+    def close(self, claims: Iterable[str], preemptor_id: int) -> None:
         """Keep new pods off some claims for a while, or replacements would keep their GPUs from a preemptor."""
-        for claim in claims:
-            self._closed_until[claim] = monotonic() + CLOSED_SECONDS
-            self._pods.refresh(self._users.get(claim, ()))
+        for claim in filter(self._has_admitted_user, claims):
+            self._closures[claim] = _Closure(preemptor_id, monotonic() + CLOSED_SECONDS)
+            self._pods.refresh(self._users[claim])
         self._schedule_review()
+
+    def reopen(self, preemptor_id: int) -> None:
+        """Open the claims that were closed for a request that no longer waits."""
+        for claim, closure in list(self._closures.items()):
+            if closure.preemptor_id == preemptor_id:
+                del self._closures[claim]
+                self._schedule_review()
+
+    def _has_admitted_user(self, claim: str) -> bool:
+        return not all(user.is_waiting for user in self._users.get(claim, {}).values())
 
     def has_lapsed(self, pod: Pod) -> bool:
         return self._lapsed.get(pod.key) == pod.allocation_id
@@ -129,6 +145,14 @@ class Claims:
         """Return whether one of a pod's claims takes GPUs, whichever pod is charged for them."""
         charge = self._measure(pod, reference, ())
         return bool(charge.resources[GPU] or charge.relies_on_payer)
+
+    def count_unallocated_gpus(self, pod: Pod) -> int:
+        """Return the GPUs of a pod's named claims that have no node yet, whichever pod is charged for them."""
+        named = (self._claims.items.get(each.claim) for each in pod.claims if not each.template)
+        unallocated = (claim for claim in named if claim and claim.devices is None)
+        return sum(
+            self.devices.measure(each, pod.claim_nodes).resources[GPU] for each in unallocated
+        )
 
     def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
         """Return a pod's charge for the GPUs of some of its claims."""
@@ -160,9 +184,9 @@ class Claims:
 
     async def _review(self, _key: str) -> None:
         now = monotonic()
-        self._closed_until = {key: end for key, end in self._closed_until.items() if end > now}
-        if self._closed_until:
-            self._reviews.add_after("", min(self._closed_until.values()) - now)
+        self._closures = {key: each for key, each in self._closures.items() if each.ends_at > now}
+        if self._closures:
+            self._reviews.add_after("", min(each.ends_at for each in self._closures.values()) - now)
         self._pods.refresh([key for key, pod in self._pods.items.items() if pod.claims])
         for listener in self._listeners:
             listener()
@@ -205,8 +229,8 @@ class Claims:
             self._payers[claim] = min(users.values())
         else:
             del self._users[claim]
-        if claim in self._closed_until and all(each.is_waiting for each in users.values()):
-            del self._closed_until[claim]
+        if claim in self._closures and not self._has_admitted_user(claim):
+            del self._closures[claim]
             self._schedule_review()  # A Job may wait for it.
         return self._payers.get(claim) != previous
 
@@ -240,7 +264,7 @@ class Claims:
             return charge
         payer = self._payers.get(reference.claim)
         other_payer = payer if payer and payer.key != pod.key else None
-        if pod.gated and reference.claim in self._closed_until:
+        if pod.gated and reference.claim in self._closures:
             name = reference.claim.partition("/")[2]
             return Charge(problem=f"The pods that use ResourceClaim {name} are being preempted")
         if other_payer and other_payer.cannot_pay and not pod.node:

@@ -125,6 +125,24 @@ class AffinityBuilder:
             ]
         return term
 
+    def _find_too_small_for_claims(
+        self, pod: Pod, allocation: Allocation, restrictions: Restrictions
+    ) -> set[str]:
+        """Return the limited nodes that lack the GPUs of shared claims for which another pod is charged.
+
+        The first pod that binds takes a claim to its node, and the payer could not follow it to these.
+        """
+        view = self._view
+        gpus = view.claims.count_unallocated_gpus(pod)
+        if gpus <= allocation.resources.get(GPU, 0):
+            return set()
+        users = (user for claim in pod.claims for user in view.claims.users(claim.claim))
+        grants = [view.allocations.get(user.allocation_id) for user in users]
+        grants += view.allocations.of(allocation.agent_id)
+        payer_nodes = {grant.node_id for grant in grants if grant and GPU in grant.resources}
+        limited = restrictions.free_capacity.keys() - payer_nodes
+        return {node for node in limited if not restrictions.permits(node, {GPU: gpus})}
+
     async def _find_excluded(
         self, pod: Pod, allocation: Allocation
     ) -> tuple[Restrictions, set[str]]:
@@ -145,6 +163,7 @@ class AffinityBuilder:
         if not is_displaced:
             usable.add(granted_node)
         excluded = (restrictions.closed | limited) - usable
+        excluded |= self._find_too_small_for_claims(pod, allocation, restrictions)
         # A claim's selector may match no other model, and then the pod could never start.
         if GPU in pod.resources and not pod.charge.is_selective:
             excluded |= restrictions.lacking_quota(allocation.id) - {granted_node}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.placement.node_assignments import has_surplus_gpus
 from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
@@ -41,22 +40,11 @@ class SharedDraws:
 
     def try_start(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Note that pods are about to be ungated, unless they must first learn of another pod's start."""
-        if any(self._awaits_binding(pod, grant) for pod, grant in pairs):
-            return False
         paying = [pair for pair in pairs if GPU in pair[1].resources and shared_claims(pair[0])]
         if any(self._is_contested(pod, grant) for pod, grant in paying):
             return False
         self._starting.update((pod.key, grant.id) for pod, grant in paying)
         return True
-
-    def _awaits_binding(self, pod: Pod, grant: Allocation) -> bool:
-        """Return whether a pod could take a claim to another node than the one that its payer must use."""
-        if not pod.charge.relies_on_payer or any(user.node for user in self._find_users(pod)):
-            return False
-        return any(
-            each.reservation_id and each.node_id != UNPLACED and each.request_id != grant.request_id
-            for each in self._find_other_grants(pod)
-        )
 
     def _is_contested(self, pod: Pod, grant: Allocation) -> bool:
         """Return whether the cache has yet to show if another pod starts with the same GPUs."""

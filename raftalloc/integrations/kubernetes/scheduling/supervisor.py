@@ -122,6 +122,12 @@ class Supervisor:
         self._avoided: dict[tuple[str, str], float] = {}
         """The time until which the pods of an owner avoid a node, by (owner, node)."""
         view.pods.subscribe(self._on_pod)
+        view.allocations.subscribe(self._on_allocation)
+
+    def _on_allocation(self, allocation: Allocation) -> None:
+        is_request = allocation.state == Allocation.STATE_WAITING
+        if is_request and self._view.allocations.get(allocation.id) is None:
+            self._view.claims.reopen(allocation.id)
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old and (new is None or new.node or new.uid != old.uid):
@@ -297,7 +303,7 @@ class Supervisor:
         """Keep a victim's replacement from joining the shared claims whose GPUs the preemptor needs."""
         claims = shared_claims(pod) if GPU in victim.resources else set()
         if claims and await lacks_gpus(self._view, victim.preemptor_id):
-            self._view.claims.close(claims)
+            self._view.claims.close(claims, victim.preemptor_id)
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
