@@ -19,6 +19,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision, find_owned_allocation
+from raftalloc.core.decide.resize import would_exceed_quota
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import Event, Resized, Sought
@@ -284,6 +285,11 @@ def _move(
         if supplier != get(row, "node")
     ]
     parts.sort()  # A demand is sorted by kind, and its suppliers are in the same order.
+    exceeds_quota = (
+        state.rules.overruns_count_as_draws
+        and not get(row, "reservation_id")
+        and would_exceed_quota(state, row, demand, state.fleet.row(node_id), devices)
+    )
     yield Resized(
         allocation_id=get(row, "id"),
         demand=tuple((kind, amount) for kind, amount, _ in parts),
@@ -292,4 +298,5 @@ def _move(
         agent_id=text(get(row, "agent")),
         workflow_id=text(get(row, "workflow")),
         node_id=node_id,
+        exceeds_quota=exceeds_quota,
     )

@@ -58,6 +58,7 @@ SLOW_PATH_COLUMNS: Final = (
     "labels",
     "replacement",
     "replaces",
+    "exceeds_quota",
 )
 """Allocation columns that must all be 0 for the kernel to release the row."""
 

@@ -313,7 +313,7 @@ EVENTS: tuple[Event, ...] = (
         suppliers=("n1", "n1"), devices=(), roles=(GangRole(1, (("cpu", 2),)),), gpu_models=("A100",),
     ),
     events.PromiseDropped(7),
-    events.Resized(7, DEMAND, SUPPLIERS, DEVICES, "agent_7", "audit", "n1"),
+    events.Resized(7, DEMAND, SUPPLIERS, DEVICES, "agent_7", "audit", "n1", exceeds_quota=True),
     events.Migrating(7, 9, 1_800_000_300_000, "agent_7", "audit", "n1"),
     events.Stayed(7, "agent_7", "audit", "n1"),
     events.Sought(7, 1_800_000_015_000),

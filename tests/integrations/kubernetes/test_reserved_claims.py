@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftalloc.api.v1.fleet_pb2 import Node
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import terminating
 from tests.integrations.kubernetes.sharing import (
@@ -160,3 +161,56 @@ def test_group_does_not_take_its_claim_to_a_node_whose_gpus_are_reserved(site, g
         site.add_pod(name, group="team", size=4, **shared)
     eventually(lambda: len(site.placed()) == 4)
     gpus.await_charge(1)
+
+
+def is_closed(node):
+    return node.state == Node.STATE_CORDONED or bool(node.taints)
+
+
+@pytest.mark.parametrize(
+    "closed",
+    [
+        {"unschedulable": True},
+        pytest.param({"taints": [{"key": "x", "effect": "NoSchedule"}]}, marks=pytest.mark.heavy),
+    ],
+    ids=["cordon", "taint"],
+)
+def test_holder_that_is_lost_on_a_closed_node_lets_no_pod_pass_the_limit(site, gpus, closed):
+    node = share_a_reserved_gpu(site, gpus, cards=3)
+    site.plane.patch(f"api/v1/nodes/{node}", {"spec": closed})
+    eventually(lambda: is_closed(site.node(node)))
+    terminate(site, "a")
+    site.remove("a")
+    gpus.await_charge(1)
+    site.plane.patch(f"api/v1/nodes/{node}", {"spec": {"unschedulable": False, "taints": []}})
+    eventually(lambda: not is_closed(site.node(node)))
+    start(site, "probe", cpu=0)  # By then, the controller would have ungated `other`.
+    assert site.is_gated("other")
+    gpus.await_charge(1)
+    site.remove("b")
+    site.await_node("other")
+
+
+@pytest.mark.heavy
+def test_reserved_and_unreserved_holders_that_are_lost_together_let_no_pod_pass_the_limit(
+    site, gpus
+):
+    gpus.add_node(*["A100"] * 4)
+    gpus.limit(2)
+    gpus.reserve("gpu=1")
+    claims = {name: gpus.add_claim(name, request()) for name in ("first", "second")}
+    for name, claim in claims.items():
+        start(site, name, **claim)
+    start(site, "b", **combine(*claims.values()))
+    site.add_pod("other", **ONE)
+    site.await_event("other", "Queued")
+    site.system.kill_controller()
+    for name in claims:
+        terminate(site, name)
+    site.remove(*claims)
+    site.system.start()
+    start(site, "probe", cpu=0)
+    gpus.await_charge(2)
+    assert site.is_gated("other")
+    site.remove("b")
+    site.await_node("other")

@@ -105,6 +105,7 @@ class Resized:
         agent_id: Owning agent.
         workflow_id: Owning workflow.
         node_id: The allocation's node.
+        exceeds_quota: Whether an external scheduler's work grew beyond a quota. Set from rules version 10.
     """
 
     allocation_id: int
@@ -114,6 +115,7 @@ class Resized:
     agent_id: str
     workflow_id: str
     node_id: str
+    exceeds_quota: bool = False
 
 
 @dataclass(frozen=True, slots=True)

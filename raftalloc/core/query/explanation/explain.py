@@ -73,7 +73,7 @@ from raftalloc.core.scheduler.order import listing
 from raftalloc.core.scheduler.order.requesters import requester_key
 from raftalloc.core.scheduler.rejections import max_gpu_available
 from raftalloc.core.scheduler.reservations.booking.elastic import lift_imposed_end
-from raftalloc.core.scheduler.reservations.draws import named_draws
+from raftalloc.core.scheduler.reservations.draws import named_draws, overruns
 from raftalloc.core.scheduler.reservations.draws.draw_plans import next_members
 from raftalloc.core.scheduler.reservations.draws.sharing import find_suitable
 from raftalloc.core.scheduler.reservations.draws.unreserved import DrawPlan
@@ -368,6 +368,9 @@ def _shared_blocker(state: State, group: Group, queued: Queued, members: int) ->
     if not group.first.open:
         return _unopened_blocker(state, subject)
     remaining = {kind: int(each.sum()) for kind, each in group.amounts.remaining.items()}
+    for kind, undrawn in remaining.items():
+        if (left := overruns.count_left(state, group, kind)) is not None:
+            remaining[kind] = min(undrawn, left)
     kind, amount = min(queued.demand, key=lambda pair: remaining.get(pair[0], 0) // pair[1])
     requested = min(amount * members, NUMBER_MAX)
     return Blocker(

@@ -19,6 +19,7 @@ Snapshots store the column names, so some terse ones remain:
   holds the ID of the other. `migrate_ms` is the original's deadline.
 - `end_imposed` and `shared_draw` are the flags of `Granted`. The first is cleared with the end, and the
   second with `reservation_id`.
+- `exceeds_quota` is the flag of `Resized`. It stays set, and passes to a migration's replacement.
 - `kind_count` is the number of parts. `kinds`, `amounts` and `suppliers` have one position per part.
 
 `table.columns` holds the numpy arrays, for work on many rows. `table.cells` holds memoryviews of the same
@@ -79,6 +80,7 @@ ColumnName = Literal[
     "replaces",
     "end_imposed",
     "shared_draw",
+    "exceeds_quota",
 ]
 """The table's columns. Snapshots store their names and order, so only append."""
 
@@ -95,6 +97,7 @@ _APPENDED = (
     "replaces",
     "end_imposed",
     "shared_draw",
+    "exceeds_quota",
 )
 """Optional columns, omitted from snapshots when all zero."""
 # These pick several columns at once from `table.columns` or `table.cells`.
@@ -128,6 +131,7 @@ class AllocationTable:
             `rebuild_indexes`.
         victims: The rows that each preemptor has given notice. Derived.
         imposed: The rows with `end_imposed`. Derived.
+        exceeding_quota: The rows with `exceeds_quota`. Derived.
         tombstones: Why recent allocations ended.
     """
 
@@ -139,6 +143,7 @@ class AllocationTable:
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
         self.imposed: dict[int, None] = {}
+        self.exceeding_quota: dict[int, None] = {}
         self.tombstones = Tombstones()
         # Derived: number of allocations with a fixed duration.
         self.timed_count = 0
@@ -226,6 +231,10 @@ class AllocationTable:
         else:
             for row in rows.tolist():
                 del self.imposed[row]
+
+    def mark_exceeding_quota(self, row: int) -> None:
+        self.set(row, "exceeds_quota", 1)
+        self.exceeding_quota[row] = None
 
     def detach(self, row: int) -> None:
         """Make a draw an ordinary allocation."""
@@ -361,6 +370,7 @@ class AllocationTable:
         if cells["reservation_id"][row]:
             self._unlink_draw(row)
         self.imposed.pop(row, None)
+        self.exceeding_quota.pop(row, None)
         if cells["preemptor"][row]:
             self.set_victim(row, preemptor=0, preempt_ms=0)
         if cells["replacement"][row]:  # The original is ending, which completes its migration.
@@ -390,6 +400,8 @@ class AllocationTable:
         # When a migration ends, its replacement becomes an ordinary allocation.
         if replacement_row >= 0 and not replacement:
             self.set(replacement_row, "replaces", 0)
+        if replacement and row in self.exceeding_quota:
+            self.mark_exceeding_quota(self.row(replacement))
         self.set(row, "replacement", replacement)
         self.set(row, "migrate_ms", migrate_ms)
         self.orphaned_migrations.pop(self.get(row, "id"), None)
@@ -420,6 +432,7 @@ class AllocationTable:
         for row in rows[columns["preemptor"][rows] != 0].tolist():
             self.victims.setdefault(self.get(row, "preemptor"), {})[row] = None
         self.imposed = dict.fromkeys(rows[columns["end_imposed"][rows] != 0].tolist())
+        self.exceeding_quota = dict.fromkeys(rows[columns["exceeds_quota"][rows] != 0].tolist())
         self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
 
     def _rebuild_supplier_index(self, rows: Column) -> None:

@@ -8,7 +8,7 @@ The main entry points:
 
     plan_reserved       chooses a reservation for each member of a request, or rejects it
     assign_members      chooses them for as many members as fit, without checking quotas
-    check_draw_quota    checks the allocation counts, per-agent limits and budgets
+    check_draw_quota    checks the overruns, allocation counts, per-agent limits and budgets
     draw_placement      gives one checked member its suppliers and GPUs
     check_growth        checks a resize of a draw
     check_replacement   checks a migration of a draw
@@ -64,6 +64,7 @@ from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
+from raftalloc.core.scheduler.reservations.draws.overruns import check_overruns
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.reservations.table import SERVING_STATES, Group, Reservation
 from raftalloc.core.state.root import State
@@ -241,9 +242,18 @@ def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most:
 
 
 def check_draw_quota(
-    state: State, reservation: Reservation, queued: Queued, demand: Demand, members: int
+    state: State,
+    reservation: Reservation,
+    queued: Queued,
+    demand: Demand,
+    members: int,
+    *,
+    if_undrawn: bool = False,
 ) -> Rejection | None:
-    """Check the quota rules that a reservation does not set aside."""
+    """Check the quota rules that a reservation does not set aside. `if_undrawn` leaves out overruns."""
+    group = state.reservations.groups[reservation.group_id]
+    if not if_undrawn and (rejection := check_overruns(state, group, demand.resources, members)):
+        return rejection
     if not (state.quotas.specs or state.has_budgets or queued.terms.budget):
         return None
     queued = replace(queued, count=members)
@@ -280,8 +290,10 @@ def check_growth(
 
     This serves a resize. `growth` requests only the added amounts.
     """
+    group = state.reservations.groups[reservation.group_id]
     return (
         _check_remaining(reservation, growth)
+        or check_overruns(state, group, growth.demand, 1)
         or _check_available(state, reservation, demand, 1)
         or _check_suppliers(state, reservation, demand)
         or _check_agent_limits(state, reservation, growth, demand)

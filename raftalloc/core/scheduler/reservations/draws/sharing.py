@@ -315,7 +315,9 @@ def _fits_if_undrawn(
         if not ends_in_time(state, group, option):
             continue
         checks_quota = not ignore_quota or option.terms.budget
-        if checks_quota and check_draw_quota(state, group.first, option, demand, members):
+        if checks_quota and check_draw_quota(
+            state, group.first, option, demand, members, if_undrawn=True
+        ):
             continue
         drawn = _reserved_part(state, group, option)
         if drawn is None:
