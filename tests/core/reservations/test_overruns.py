@@ -1,19 +1,20 @@
-"""What `Rebind` charges beyond a limit counts as drawn from the team's shared reservations."""
+"""What `Rebind` charges beyond a limit counts as drawn from the same quota's reservations."""
 
 import pytest
 
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.events import Granted, Migrating, Resized
+from raftalloc.core.model.events import Ended, Granted, Migrating, Preempting, Resized, Spared
 from raftalloc.core.model.fleet.node_assignments import Rebind
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.model.rules import RULES_9
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve, vector
-from tests.core.support.harness import DAY, Harness
+from tests.core.support.harness import DAY, HOUR, Harness
 from tools.support.choices import SeededRandom
 
 NODES = node("n1", ("A100",) * 4, cpu=64, memory=64), node("n2", ("A100",) * 4, cpu=64, memory=64)
+URGENT = {"priority": commands.HIGH, "wait_ms": DAY}
 
 
 def shared(owner="a", *sharers, **amounts):
@@ -61,7 +62,7 @@ def test_lowered_limit_takes_nothing_from_a_reservation():
     ("setup", "left"),
     [
         ([quota("org", cpu=4), quota("a", "org"), shared(cpu=4)], 1),
-        ([quota("a", cpu=0), shared("owner", "a", cpu=4)], 1),
+        ([quota("org", cpu=4), quota("a", "org"), shared("org", cpu=4)], 1),
         ([quota("a", cpu=4), shared(cpu=2), shared(cpu=2)], 1),
         ([quota("a", cpu=4), shared(cpu=2, nodes=2)], 1),
         (
@@ -72,7 +73,7 @@ def test_lowered_limit_takes_nothing_from_a_reservation():
             1,
         ),
     ],
-    ids=["parent", "another-owner", "two-reservations", "two-nodes", "borrowing-limit"],
+    ids=["parent", "parent-pays", "two-reservations", "two-nodes", "borrowing-limit"],
 )
 def test_overrun_is_counted_once(setup, left):
     core = Harness(*NODES, *setup)
@@ -81,27 +82,88 @@ def test_overrun_is_counted_once(setup, left):
 
 
 def test_overrun_of_a_gpu_model_counts():
-    core = Harness(*NODES, quota("a", **{"gpu:a100": 2000}), shared(gpu=2000))
+    reservations = [shared(gpu=2000, gpu_models=(model,)) for model in ("A100", "H100")]
+    newer = node("n3", ("H100",) * 2)
+    core = Harness(*NODES, newer, quota("a", **{"gpu:a100": 2000}), *reservations)
     force(core, gpu=1000)
-    assert count_grants(core, gpu=1000) == 1
+    assert count_grants(core, gpu=1000, gpu_models=("A100",)) == 1
+    assert count_grants(core, gpu=1000, gpu_models=("H100",)) == 2
 
 
-def test_overrun_takes_nothing_from_another_teams_reservation():
-    teams = quota("org", cpu=4), quota("a", "org"), quota("b", "org")
-    core = Harness(*NODES, *teams, shared("b", cpu=4))
+def test_overrun_of_a_sum_is_counted_once():
+    disks = {"disk.hdd": 2, "disk.ssd": 2}
+    nodes = [node(name, memory=64, **disks) for name in ("n1", "n2")]
+    core = Harness(*nodes, quota("a", **{"disk.*": 4}), shared(**disks))
+    force(core, **{"disk.ssd": 2})
+    assert count_grants(core, **disks) == 0
+    assert count_grants(core, **{"disk.ssd": 1}) == 2
+    assert count_grants(core, **{"disk.hdd": 1}) == 0
+
+
+@pytest.mark.parametrize("sharers", [("b",), ("a", "b")])
+def test_overrun_takes_nothing_from_another_teams_reservation(sharers):
+    teams = quota("org", cpu=4), quota("a", "org", cpu=0), quota("b", "org")
+    core = Harness(*NODES, *teams, shared("b", *sharers, cpu=4))
     force(core, cpu=3)
     assert count_grants(core, "b", cpu=1) == 4
+
+
+@pytest.mark.parametrize("sharers", [(), ("a",), ("b",)])
+def test_another_teams_reservation_does_not_cover_an_overrun(sharers):
+    own = reserve(start_ms=0, duration_ms=DAY, shared_with=sharers, cpu=4)
+    core = Harness(*NODES, quota("a", cpu=4), own, shared("b", "a", "b", cpu=4))
+    force(core, cpu=3)
+    assert count_grants(core, cpu=1, reservation_id=1) == 1
+
+
+def fill_reserved_node_with_low_work():
+    """Reserve the cores of `n1`, and let four LOW allocations take its memory."""
+    preemption = commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0)
+    core = Harness(node("n1", cpu=8, memory=4), preemption, quota("a", cpu=4), shared(cpu=4))
+    core.submit(allocate("low", memory=1, count=4, priority=commands.LOW), NODES[1])
+    return core
+
+
+@pytest.mark.parametrize(("requests", "members"), [(3, 1), (1, 4)], ids=["singles", "array"])
+def test_draws_preempt_only_for_what_an_overrun_leaves(requests, members):
+    core = fill_reserved_node_with_low_work()
+    force(core, cpu=3)
+    for _ in range(requests):
+        core.submit(allocate(cpu=1, memory=1, count=members, **URGENT))
+    core.advance(HOUR)
+    assert core.values(Ended, "agent_id") == ["low"]
+
+
+def test_new_overrun_spares_the_victims_of_a_draw_at_once():
+    core = fill_reserved_node_with_low_work()
+    core.submit(allocate(cpu=2, memory=2, **URGENT))
+    assert len(core.events(Preempting)) == 2
+    force(core, cpu=3)
+    assert len(core.last_events(Spared)) == 2
+
+
+@pytest.mark.parametrize("released", ["forced", "ordinary"])
+@pytest.mark.parametrize("reservation_id", [0, 1])
+def test_end_of_an_overrun_serves_the_queue_before_a_new_request(reservation_id, released):
+    core = Harness(*NODES, quota("a", cpu=8), shared(cpu=4))
+    ordinary = core.submit(allocate(cpu=4, duration_ms=2 * DAY))  # It is too long to draw.
+    ids = {"ordinary": ordinary.subject, "forced": force(core, cpu=4)}
+    waiting = core.submit(allocate(cpu=4, reservation_id=reservation_id, **URGENT))
+    (grant,) = (each for each in core.live_grants() if each.allocation_id == ids[released])
+    release = commands.Release(grant.allocation_id, grant.token, "a")
+    core.submit(release, allocate(cpu=1, priority=commands.LOW))
+    assert [each.request_id for each in core.last_events(Granted)] == [waiting.subject]
 
 
 def test_named_draw_and_growth_of_a_draw_are_refused_too():
     core = Harness(*NODES, quota("a", cpu=4), shared(cpu=4))
     force(core, cpu=3)
     named = core.submit(allocate(cpu=2, reservation_id=1))
-    assert code_of(named) == rejections.RESERVATION_EXHAUSTED
-    assert named.rejection.number("left.cpu") == 1
+    assert code_of(named) == rejections.QUOTA_EXCEEDED
+    assert named.rejection.number("used.cpu") == 3
     draw = core.submit(allocate(cpu=1))
     growth = commands.Resize(draw.subject, draw.token, "a", vector({"cpu": 2}))
-    assert code_of(core.submit(growth)) == rejections.RESERVATION_EXHAUSTED
+    assert code_of(core.submit(growth)) == rejections.QUOTA_EXCEEDED
 
 
 @pytest.mark.parametrize("remedy", ["release", "raise"])
@@ -111,8 +173,9 @@ def test_waiting_draw_starts_when_the_overrun_ends(settings, remedy):
     forced_id = force(core, cpu=3)
     waiting = core.submit(allocate(cpu=2, wait_ms=DAY, **settings))
     assert waiting.status == QUEUED
-    blocker = explain_pending(core.state, waiting.subject).blockers[-1]
-    assert (blocker.code, blocker.available) == (rejections.RESERVATION_EXHAUSTED, 1)
+    (blocker,) = explain_pending(core.state, waiting.subject).blockers
+    assert (blocker.code, blocker.subject) == (rejections.QUOTA_EXCEEDED, "a")
+    assert blocker.requested - blocker.available == 1  # The advice is to raise the limit by this.
     if remedy == "release":
         core.release(forced_id)
     else:

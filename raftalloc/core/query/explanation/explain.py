@@ -278,7 +278,7 @@ def _explain_choice(
     if allowed_nodes is None and (not feasible or (members > 1 and not result.shortfall)):
         blockers += pool_blockers(state, role, role_size)
     if allowed_nodes is None and (group := find_suitable(state, queued)):
-        blockers.append(_shared_blocker(state, group, queued, members))
+        blockers = _add_shared_blocker(state, blockers, group, queued, members)
         impossible = None
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
     distinct = tuple(dict.fromkeys(blockers))
@@ -362,16 +362,29 @@ def _unopened_blocker(state: State, subject: str) -> Blocker:
     return Blocker(rejections.RESERVATION_NOT_OPEN, subject, "", 0, 0, message=message)
 
 
+def _add_shared_blocker(
+    state: State, blockers: list[Blocker], group: Group, queued: Queued, members: int
+) -> list[Blocker]:
+    """Add why a shared reservation does not serve a request. An overrun replaces the blockers of its kinds."""
+    reserved = tuple(pair for pair in queued.demand if pair[0] in group.amounts.reserved)
+    has_room = group.first.open and group.amounts.may_fit(reserved)
+    overrun = overruns.find_shortfall(state, group, reserved, members) if has_room else None
+    if overrun is None:
+        return [*blockers, _shared_blocker(state, group, queued, members)]
+    exceeded = checks.to_blocker(state, overrun)
+    drawn_kinds = {exceeded.kind, *dict(reserved)}
+    others = [each for each in blockers if each.kind not in drawn_kinds and each.code != RESERVED]
+    return [exceeded, *others]
+
+
 def _shared_blocker(state: State, group: Group, queued: Queued, members: int) -> Blocker:
     """Name a shared reservation that the request waits for, and the kind that it has least of."""
     subject = str(group.first.group_id)
     if not group.first.open:
         return _unopened_blocker(state, subject)
     remaining = {kind: int(each.sum()) for kind, each in group.amounts.remaining.items()}
-    for kind, undrawn in remaining.items():
-        if (left := overruns.count_left(state, group, kind)) is not None:
-            remaining[kind] = min(undrawn, left)
-    kind, amount = min(queued.demand, key=lambda pair: remaining.get(pair[0], 0) // pair[1])
+    reserved = [pair for pair in queued.demand if pair[0] in remaining] or queued.demand
+    kind, amount = min(reserved, key=lambda pair: remaining.get(pair[0], 0) // pair[1])
     requested = min(amount * members, NUMBER_MAX)
     return Blocker(
         rejections.RESERVATION_EXHAUSTED, subject, kind, requested, remaining.get(kind, 0)

@@ -16,12 +16,13 @@ index of its last change, or 0 if it is implicit or unversioned.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
 from typing import TypeVar
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.adjustments import Adjustments, ConfiguredValues
@@ -184,6 +185,14 @@ class Quotas:
     def free(self, row: int, kind: int) -> int:
         """Return limit - used - held, which is very large if there is no limit."""
         return self.limit.item(row, kind) - self.charged(row, kind)
+
+    def exceeds_hard_limit(self, rows: Sequence[int]) -> Mask:
+        """Return which of some quotas are charged beyond a hard limit of any kind."""
+        index = np.array(rows, np.int64)
+        is_exceeded = self.used[index] + self.held[index] > self.limit[index]
+        is_hard = np.isin(index, list(self.soft), invert=True)
+        mask: Mask = is_exceeded.any(axis=1) & is_hard
+        return mask
 
     def effective_limits(self, row: int) -> dict[int, int]:
         """Return the limits in effect by column, omitting unlimited kinds."""

@@ -43,7 +43,12 @@ from raftalloc.core.scheduler.feasibility import (
 from raftalloc.core.scheduler.grants import Fallback, check_agent_type
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.rejections import capacity_rejection
-from raftalloc.core.scheduler.reservations.draws import draw_rules, from_reservation, windows
+from raftalloc.core.scheduler.reservations.draws import (
+    draw_rules,
+    from_reservation,
+    overruns,
+    windows,
+)
 from raftalloc.core.scheduler.reservations.draws.unreserved import (
     DrawPlan,
     check_bypassed_quotas,
@@ -163,8 +168,9 @@ def _build_waiting_part(state: State, group: Group, queued: Queued) -> FleetPart
     whole = compile_pending(state, queued)
     if from_reservation.check_draw_quota(state, group.first, queued, whole, members):
         return None
-    room = _count_room(group, demand, _claimed(state, group, queued))
-    total = sum(room.values())
+    claimed = _claimed(state, group, queued)
+    room = _count_room(group, demand, claimed)
+    total = min([sum(room.values()), *_counts_beside_overruns(state, group, demand, claimed)])
     if total < members:
         return None
     return replace(_build_part(state, group, rest, demand, room), count=min(queued.count, total))
@@ -209,6 +215,17 @@ def _count_room(
         if is_placed and (count := min(counts, default=most)) > 0:
             room[reservation_id] = count
     return room
+
+
+def _counts_beside_overruns(
+    state: State, group: Group, reserved: Demand, claimed: Counter[tuple[int, str]]
+) -> Iterator[int]:
+    """Yield how many members each kind with an overrun has room for, so that no victim ends in vain."""
+    left = overruns.count_left(state, group)
+    for kind, amount in reserved.resources:
+        if kind in left:
+            promised = sum(each for (_, name), each in claimed.items() if name == kind)
+            yield (left[kind] - promised) // amount
 
 
 def _needs_node(state: State, queued: Queued) -> bool:

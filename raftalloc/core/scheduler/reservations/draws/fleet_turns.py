@@ -14,7 +14,13 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Event, Queued
 from raftalloc.core.model.quantities import NODE
-from raftalloc.core.scheduler.reservations.draws import draw_rules, named_draws, sharing, windows
+from raftalloc.core.scheduler.reservations.draws import (
+    draw_rules,
+    named_draws,
+    overruns,
+    sharing,
+    windows,
+)
 from raftalloc.core.scheduler.reservations.draws.sharing_order import WaitingSharers
 from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
@@ -50,12 +56,15 @@ class FleetTurns:
     def _add_named(self) -> None:
         state = self._state
         buckets = state.queue.buckets
+        drawable: dict[Group, dict[str, int]] = {}
         for slot in work.counted(np.flatnonzero(buckets.needs_fleet).tolist(), 10):
             queued = state.queue.requests[buckets.at(slot).head].queued
             group = state.reservations.find_group(queued.reservation_id)
             if group and group.first.open:
-                reserved = [pair for pair in queued.demand if pair[0] in group.amounts.reserved]
-                if group.amounts.may_fit(reserved):
+                if group not in drawable:
+                    drawable[group] = overruns.most_drawable(state, group)
+                most = drawable[group]
+                if all(amount <= most[kind] for kind, amount in queued.demand if kind in most):
                     self.groups_by_slot[slot] = [group]
 
     def _add_shared(self) -> None:
@@ -63,7 +72,7 @@ class FleetTurns:
         waiting = WaitingSharers(state)
         groups = windows.shared_groups(state, state.reservations.shared, waiting.types_by_sharer)
         for group in groups:
-            for slot in waiting.mixed_within(group, group.amounts.most_remaining()).tolist():
+            for slot in waiting.mixed_within(group, overruns.most_drawable(state, group)).tolist():
                 self.groups_by_slot.setdefault(slot, []).append(group)
 
     def start(self, slot: int) -> Generator[Event, None, int]:

@@ -64,7 +64,7 @@ from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
-from raftalloc.core.scheduler.reservations.draws.overruns import check_overruns
+from raftalloc.core.scheduler.reservations.draws import overruns
 from raftalloc.core.state.quotas.tenancy import agent_of
 from raftalloc.core.state.reservations.table import SERVING_STATES, Group, Reservation
 from raftalloc.core.state.root import State
@@ -251,8 +251,7 @@ def check_draw_quota(
     if_undrawn: bool = False,
 ) -> Rejection | None:
     """Check the quota rules that a reservation does not set aside. `if_undrawn` leaves out overruns."""
-    group = state.reservations.groups[reservation.group_id]
-    if not if_undrawn and (rejection := check_overruns(state, group, demand.resources, members)):
+    if not if_undrawn and (rejection := _check_overruns(state, reservation, demand, members)):
         return rejection
     if not (state.quotas.specs or state.has_budgets or queued.terms.budget):
         return None
@@ -290,10 +289,9 @@ def check_growth(
 
     This serves a resize. `growth` requests only the added amounts.
     """
-    group = state.reservations.groups[reservation.group_id]
     return (
         _check_remaining(reservation, growth)
-        or check_overruns(state, group, growth.demand, 1)
+        or _check_overruns(state, reservation, demand, 1)
         or _check_available(state, reservation, demand, 1)
         or _check_suppliers(state, reservation, demand)
         or _check_agent_limits(state, reservation, growth, demand)
@@ -381,6 +379,14 @@ def _no_supplier_rejection(state: State, reservation: Reservation) -> Rejection:
     if not failed_node:  # An elastic pool has yet to add the node.
         return Rejection(rejections.RESERVATION_AT_RISK, "pool", reservation.event.pool, numbers)
     return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed_node, numbers)
+
+
+def _check_overruns(
+    state: State, reservation: Reservation, demand: Demand, members: int
+) -> Rejection | None:
+    group = state.reservations.groups[reservation.group_id]
+    shortfall = overruns.find_shortfall(state, group, demand.resources, members)
+    return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:

@@ -1,109 +1,124 @@
-"""Count what `Rebind` has charged beyond a team's limit as drawn from the reservations shared with that team.
+"""Count what `Rebind` has charged beyond a limit as drawn from the reservations that the same quota pays for.
 
 A reservation keeps its quota, and a draw needs no other. A team could thus use its whole reservation as well as
 such an overrun. The overrun's allocation cannot always be a draw itself: its node may be closed to new work.
 
-This is the rule `overruns_count_as_draws`. A burst or a lowered limit alone takes nothing from a reservation.
+This is the rule `overruns_count_as_draws`. Only allocations with `exceeds_quota` count, so other teams' work
+takes nothing from a reservation. Nor does a burst or a lowered limit, in a quota without such allocations.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import GPU, Vector
-from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.model_usage import charged_columns
-from raftalloc.core.scheduler.reservations.draws.windows import shared_groups
 from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
 
 
-def check_overruns(state: State, group: Group, demand: Vector, members: int) -> Rejection | None:
-    """Return a rejection if a draw would take reserved amounts that overruns use already."""
-    for kind, amount in demand if state.allocations.exceeding_quota else ():
-        left = count_left(state, group, kind)
-        if left is not None and left < amount * members:
-            numbers = ((f"asked.{kind}", min(amount * members, NUMBER_MAX)), (f"left.{kind}", left))
-            subject = str(group.first.group_id)
-            return Rejection(
-                rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
-            )
+class _Overrun(NamedTuple):
+    """An exceeded limit, whose `free` includes the reserved amount, and how much of that can still be drawn."""
+
+    limit: checks.Shortfall
+    left: int
+
+
+def find_shortfall(
+    state: State, group: Group, demand: Vector, members: int
+) -> checks.Shortfall | None:
+    """Return the limit that a draw would pass, because an overrun uses the reserved quota already."""
+    overruns = _find_overruns(state, group)
+    requested: Counter[int] = Counter()
+    for kind, amount in demand if overruns else ():
+        for column in _affected_columns(state, group, kind, overruns):
+            requested[column] += amount * members
+    for column, amount in requested.items():
+        if amount > overruns[column].left:
+            return replace(overruns[column].limit, requested=amount)
     return None
 
 
-def count_left(state: State, group: Group, kind: str) -> int | None:
-    """Return how much of a kind overruns leave to be drawn, or None if they take none of the group's."""
-    shared_with = group.first.event.shared_with
-    if not (state.allocations.exceeding_quota and shared_with and kind in group.amounts.remaining):
-        return None
-    overruns = (_find_overrun(state, group, column) for column in _columns(state, group, kind))
-    overrun, sharers = max(overruns, key=lambda pair: pair[0])
-    if not overrun:
-        return None
-    # The teams' other reservations can cover the overrun as well as this one.
-    groups = shared_groups(state, state.reservations.shared, sharers)
-    amounts = (each.amounts.remaining for each in groups)
-    undrawn = sum(int(remaining[kind].sum()) for remaining in amounts if kind in remaining)
-    return max(0, undrawn - overrun)
+def count_left(state: State, group: Group) -> dict[str, int]:
+    """Return how much can be drawn of each of a group's kinds that has an overrun."""
+    overruns = _find_overruns(state, group)
+    return {
+        kind: min(overruns[column].left for column in columns)
+        for kind in (group.amounts.reserved if overruns else ())
+        if (columns := _affected_columns(state, group, kind, overruns))
+    }
 
 
-def _columns(state: State, group: Group, kind: str) -> list[int]:
-    """Return a kind's column, and those of the sum and GPU models that its reserved amounts count against."""
-    column = state.kinds.column(kind)
-    columns = {column: 0, **state.kinds.sum_amounts([(column, 1)])}
-    if kind == GPU and state.kinds.models:
+def most_drawable(state: State, group: Group) -> dict[str, int]:
+    """Return the most of each kind that one member could draw."""
+    most = group.amounts.most_remaining()
+    left = count_left(state, group)
+    return most | {kind: min(most[kind], amount) for kind, amount in left.items()}
+
+
+def _affected_columns(
+    state: State, group: Group, kind: str, overruns: dict[int, _Overrun]
+) -> list[int]:
+    """Return the columns with overruns that a reserved kind counts against: its own, a sum or GPU models."""
+    if kind not in group.amounts.reserved:
+        return []
+    own = state.kinds.column(kind)
+    columns = [own, *state.kinds.sum_amounts([(own, 1)])]
+    if kind == GPU and any(column in state.kinds.derived for column in overruns):
+        # The cards are chosen later, so count them against every reserved model.
         for reservation in work.counted(group.by_id.values(), 10):
-            columns |= state.booked_models(reservation)
-    return list(columns)
+            columns += state.booked_models(reservation)
+    return [column for column in overruns if column in columns]
 
 
-def _find_overrun(state: State, group: Group, column: int) -> tuple[int, list[str]]:
-    """Return the overrun of a group's sharers in one column, and the names of those quotas and their ancestors."""
+def _find_overruns(state: State, group: Group) -> dict[int, _Overrun]:
+    """Return the overruns of the quota that pays for a group, by column."""
+    if not state.allocations.exceeding_quota:
+        return {}
+    payer = state.quotas.row(group.first.event.agent_type)
+    exceeded = _find_exceeded_limits(state, payer)
+    forced = _sum_forced(state, payer) if exceeded else {}
+    overruns = {}
+    for column, limit in exceeded.items():
+        if column in forced:
+            undrawn = state.quotas.held.item(payer, column)
+            overrun = min(-limit.free, forced[column])
+            with_reserved = replace(limit, free=limit.free + undrawn)
+            overruns[column] = _Overrun(with_reserved, max(0, undrawn - overrun))
+    return overruns
+
+
+def _find_exceeded_limits(state: State, payer: int) -> dict[int, checks.Shortfall]:
+    """Return the hard limit or borrowing bound that is exceeded the most, for each column with undrawn amounts."""
     quotas = state.quotas
-    excess_by_limit: dict[int, int] = {}
-    charged_by_limit: Counter[int] = Counter()
-    sharers: list[str] = []
-    for quota, amount in work.counted(_sum_by_quota(state, column).items(), 20):
-        names = state.tenant_names(quotas.names[quota])
-        is_sharer = any(name in group.first.event.shared_with for name in names)
-        if is_sharer and (exceeded := _find_most_exceeded(state, quota, column)):
-            excess_by_limit[exceeded.row] = -exceeded.free
-            charged_by_limit[exceeded.row] += amount
-            sharers += names
-    overrun = sum(min(excess, charged_by_limit[row]) for row, excess in excess_by_limit.items())
-    return overrun, sharers
-
-
-def _sum_by_quota(state: State, column: int) -> dict[int, int]:
-    """Return the amounts of the allocations with `exceeds_quota`, by quota row."""
-    rows = np.fromiter(state.allocations.exceeding_quota, np.int64)
-    work.spend(50 + len(rows) // 5)
-    owners, kinds, amounts = charged_columns(state, rows)
-    is_counted = kinds == column
-    quota_rows = state.allocations.table.columns["quota"][owners[is_counted]]
-    distinct_rows, positions = np.unique(quota_rows, return_inverse=True)
-    totals = np.zeros(len(distinct_rows), np.int64)
-    np.add.at(totals, positions, amounts[is_counted])
-    return dict(zip(distinct_rows.tolist(), totals.tolist(), strict=True))
-
-
-def _find_most_exceeded(state: State, quota: int, column: int) -> checks.Shortfall | None:
-    """Return the hard limit or borrowing bound above a quota that is exceeded by the most, if any."""
-    chain = list(state.quotas.chain(quota))
-    nothing = checks.Charge(state.quotas.names[quota], "", ((column, 0),), members=1, until_ms=0)
+    chain = list(quotas.chain(payer))
+    no_amounts = tuple((column, 0) for column in np.flatnonzero(quotas.held[payer]).tolist())
+    work.spend(10 + len(chain) * len(no_amounts))
     limits = checks.rule_headroom(
         state,
-        nothing,
+        checks.Charge(quotas.names[payer], "", no_amounts, members=1, until_ms=0),
         chain,
         change=lambda *_: 0,
-        bounds=partial(state.quotas.lending.bounds, chain),
+        bounds=partial(quotas.lending.bounds, chain),
         rules=(checks.LIMIT, checks.BORROWING),
     )
-    exceeded = (limit for limit in limits if limit.free < 0)
-    return min(exceeded, key=lambda limit: limit.free, default=None)
+    most_exceeded_last = sorted(limits, key=lambda limit: -limit.free)
+    return {limit.column: limit for limit in most_exceeded_last if limit.free < 0}
+
+
+def _sum_forced(state: State, payer: int) -> dict[int, int]:
+    """Return the amounts of the allocations with `exceeds_quota` in a quota's subtree, by column."""
+    rows = np.fromiter(state.allocations.exceeding_quota, np.int64)
+    work.spend(50 + len(rows) // 5)
+    quota_rows = state.allocations.table.columns["quota"][rows]
+    distinct = work.counted(np.unique(quota_rows).tolist(), 1)
+    inside = [quota for quota in distinct if state.quotas.in_subtree(quota, payer)]
+    _, columns, amounts = charged_columns(state, rows[np.isin(quota_rows, inside)])
+    return {column: int(amounts[columns == column].sum()) for column in np.unique(columns).tolist()}

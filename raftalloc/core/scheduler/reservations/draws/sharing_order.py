@@ -30,7 +30,7 @@ from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import classes
-from raftalloc.core.scheduler.reservations.draws import draw_rules
+from raftalloc.core.scheduler.reservations.draws import draw_rules, overruns
 from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.reservations.table import Group
@@ -94,7 +94,7 @@ class WaitingSharers:
         work.spend(2)
         if not group.amounts.may_fit(self.smallest(group)):
             return False
-        fits = np.logical_and.reduce(self._fits(group.amounts.most_remaining()), axis=1)
+        fits = np.logical_and.reduce(self._fits(overruns.most_drawable(self._state, group)), axis=1)
         return len(self._select(group, fits)) > 0
 
     def within(self, group: Group, amounts: dict[str, int]) -> Column:
