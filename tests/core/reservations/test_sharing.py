@@ -105,6 +105,13 @@ def test_a_member_without_quota_of_its_own_may_wait(start_ms):
     assert holdings(harness) == {"a": 1}
 
 
+def test_explain_names_the_reserved_kind_that_is_used_up():
+    booking = reserve("owner", start_ms=0, duration_ms=DAY, memory=8, shared_with=("a", "b"))
+    harness = Harness(node("n1", cpu=8, memory=8), booking, allocate("b", memory=8))
+    found = explain(harness.state, allocate(cpu=1, memory=1, duration_ms=HOUR))
+    assert (found.blockers[-1].subject, found.blockers[-1].kind) == ("1", "memory")
+
+
 def test_explain_names_the_reservation_and_the_node():
     harness = Harness(N1, N2, shared(nodes=2), allocate(cpu=8))
     found = explain(harness.state, allocate("b", cpu=8))

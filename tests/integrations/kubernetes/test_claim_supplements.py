@@ -117,6 +117,7 @@ def test_draw_is_charged_once_another_teams_reservation_frees_the_gpu(site, gpus
     try:
         start_from_a_reservation(site, gpus, "b", **add_unknown_claim(gpus))
         assert "quota" not in site.await_event("b", "ResizeRejected")
+        assert gpus.charged() == 1
     finally:
         cli(system, f"reservation cancel {theirs.id}")
-    eventually(gpus.charged, 120)
+    eventually(gpus.used_models, 120)

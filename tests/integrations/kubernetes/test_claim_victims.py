@@ -182,7 +182,8 @@ def test_gang_with_roles_evicts_no_sharer_if_a_budget_protects_another(site, gpu
 
 
 @pytest.mark.heavy
-def test_claim_opens_again_once_its_preemptor_is_deleted(site, gpus):
+@pytest.mark.parametrize("fate", ["deleted", "started-elsewhere"])
+def test_claim_opens_again_once_its_preemptor_no_longer_waits(site, gpus, fate):
     gpus.add_node("A100")
     shared = gpus.add_claim("shared", request())
     start(site, "a", **shared)
@@ -191,4 +192,8 @@ def test_claim_opens_again_once_its_preemptor_is_deleted(site, gpus):
         site.await_event("a", "Preempted")
         site.add_pod("replacement", **shared)
         site.await_event("replacement", "WaitingForClaim")
-    eventually(lambda: "replacement" in site.placed(), CLOSED_SECONDS / 2)
+        if fate == "deleted":
+            rival.remove("urgent")
+        else:
+            gpus.add_node("A100")
+        eventually(lambda: "replacement" in site.placed(), CLOSED_SECONDS / 2)

@@ -1,11 +1,14 @@
 """A shared claim goes on using the reserved GPUs with which its first pod started."""
 
+from contextlib import contextmanager
+
 import pytest
 
 from raftalloc.api.v1.fleet_pb2 import Node
 from tests.integrations.kubernetes.gpus import ONE, URGENT, start
 from tests.integrations.kubernetes.jobs import terminating
 from tests.integrations.kubernetes.sharing import (
+    add_unknown_claim,
     await_retention,
     combine,
     find_supplement,
@@ -17,6 +20,9 @@ from tools.support.kubernetes.devices import request
 from tools.support.kubernetes.plane import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+CORDON = {"unschedulable": True}
+TAINT = {"taints": [{"key": "closed", "effect": "NoSchedule"}]}
 
 
 def share_a_reserved_gpu(site, gpus, *, cards=2, **successor):
@@ -62,15 +68,7 @@ def test_gpu_of_a_terminated_holder_is_drawn_again(site, gpus, annotations):
 
 @pytest.mark.heavy
 def test_supplement_draws_the_gpus_of_two_holders_that_are_lost_in_turn(site, gpus):
-    gpus.add_node(*["A100"] * 4)
-    gpus.limit(2)
-    gpus.reserve("gpu=2")
-    claims = {name: gpus.add_claim(name, request()) for name in ("first", "second")}
-    for name, claim in claims.items():
-        start(site, name, **claim)
-    start(site, "b", **combine(*claims.values()))
-    site.add_pod("other", **ONE)
-    site.await_event("other", "Queued")
+    share_two_claims(site, gpus, cards=4, reserved=2)
     terminate(site, "first")
     eventually(lambda: find_supplement(site))
     terminate(site, "second")
@@ -151,66 +149,123 @@ def test_holders_of_two_sizes_keep_their_claims_through_a_restart(site, gpus):
     assert not site.logged("Granted")["other"]
 
 
-@pytest.mark.heavy
-def test_group_does_not_take_its_claim_to_a_node_whose_gpus_are_reserved(site, gpus):
-    for _ in range(2):
-        gpus.add_node(*["A100"] * 4)
-    gpus.reserve("gpu=4")
-    shared = gpus.add_claim("shared", request())
+def start_group(site, **spec):
+    """Start four pods that prefer the node with the label `fast`."""
+    preference = {"matchExpressions": [{"key": "fast", "operator": "Exists"}]}
+    terms = [{"weight": 50, "preference": preference}]
+    affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
     for name in "abcd":
-        site.add_pod(name, group="team", size=4, **shared)
+        site.add_pod(name, group="team", size=4, affinity=affinity, **spec)
     eventually(lambda: len(site.placed()) == 4)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("reserved", "own"), [(4, []), (3, [ONE])], ids=["shared", "own-too"])
+def test_group_does_not_take_its_claim_to_a_node_whose_gpus_are_reserved(site, gpus, reserved, own):
+    gpus.add_node(*["A100"] * 4, cpu=64, labels={"fast": "yes"})
+    gpus.reserve(f"gpu={reserved}")
+    gpus.add_node(*["A100"] * 5)
+    start_group(site, **combine(gpus.add_claim("shared", request()), *own))
+    gpus.await_charge(1 + 4 * len(own))
+
+
+@pytest.mark.heavy
+def test_group_does_not_take_its_claim_to_a_model_without_quota(site, gpus):
+    gpus.add_node("H100", cpu=64, labels={"fast": "yes"})
+    gpus.add_node("A100")
+    gpus.limit(0, "gpu:H100")
+    start_group(site, **gpus.add_claim("shared", request()))
     gpus.await_charge(1)
+    assert gpus.used_models() == ["A100"]
 
 
 def is_closed(node):
     return node.state == Node.STATE_CORDONED or bool(node.taints)
 
 
-@pytest.mark.parametrize(
-    "closed",
-    [
-        {"unschedulable": True},
-        pytest.param({"taints": [{"key": "x", "effect": "NoSchedule"}]}, marks=pytest.mark.heavy),
-    ],
-    ids=["cordon", "taint"],
-)
-def test_holder_that_is_lost_on_a_closed_node_lets_no_pod_pass_the_limit(site, gpus, closed):
-    node = share_a_reserved_gpu(site, gpus, cards=3)
-    site.plane.patch(f"api/v1/nodes/{node}", {"spec": closed})
+@contextmanager
+def closing(site, node, spec):
+    site.plane.patch(f"api/v1/nodes/{node}", {"spec": spec})
     eventually(lambda: is_closed(site.node(node)))
-    terminate(site, "a")
-    site.remove("a")
-    gpus.await_charge(1)
+    yield
     site.plane.patch(f"api/v1/nodes/{node}", {"spec": {"unschedulable": False, "taints": []}})
     eventually(lambda: not is_closed(site.node(node)))
+
+
+def assert_b_fills_the_limit(site, gpus, limit):
     start(site, "probe", cpu=0)  # By then, the controller would have ungated `other`.
     assert site.is_gated("other")
-    gpus.await_charge(1)
+    eventually(lambda: gpus.charged() == limit)
+    assert not site.is_deleting("b")
     site.remove("b")
     site.await_node("other")
 
 
-@pytest.mark.heavy
-def test_reserved_and_unreserved_holders_that_are_lost_together_let_no_pod_pass_the_limit(
-    site, gpus
-):
-    gpus.add_node(*["A100"] * 4)
+@pytest.mark.parametrize(
+    ("spec", "cards"),
+    [
+        pytest.param(CORDON, 1, id="cordon-full"),
+        pytest.param(CORDON, 3, id="cordon", marks=pytest.mark.heavy),
+        pytest.param(TAINT, 1, id="taint-full", marks=pytest.mark.heavy),
+        pytest.param(TAINT, 3, id="taint", marks=pytest.mark.heavy),
+    ],
+)
+def test_holder_that_is_lost_on_a_closed_node_lets_no_pod_pass_the_limit(site, gpus, spec, cards):
+    node = share_a_reserved_gpu(site, gpus, cards=cards)
+    gpus.add_node("A100")
+    with closing(site, node, spec):
+        terminate(site, "a")
+        site.remove("a")
+        eventually(lambda: not any("/a/" in each.agent_id for each in site.allocations()))
+        eventually(lambda: gpus.charged() == 1)
+    assert_b_fills_the_limit(site, gpus, 1)
+
+
+def share_two_claims(site, gpus, *, cards, reserved):
+    """Start `first` and `second` on a claim each, which fills the quota, and `b` on both. Queue `other`."""
+    node = gpus.add_node(*["A100"] * cards)
     gpus.limit(2)
-    gpus.reserve("gpu=1")
+    gpus.reserve(f"gpu={reserved}")
     claims = {name: gpus.add_claim(name, request()) for name in ("first", "second")}
     for name, claim in claims.items():
         start(site, name, **claim)
     start(site, "b", **combine(*claims.values()))
     site.add_pod("other", **ONE)
     site.await_event("other", "Queued")
+    return node
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("reserved", [1, 2])
+def test_supplement_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(site, gpus, reserved):
+    node = share_two_claims(site, gpus, cards=2, reserved=reserved)
+    gpus.add_node("A100")
+    terminate(site, "first")
+    assert eventually(lambda: find_supplement(site)).reservation_id
+    with closing(site, node, CORDON):
+        terminate(site, "second")
+        site.remove("first", "second")
+        eventually(lambda: (each := find_supplement(site)) and each.resources.get("gpu") == 2000)
+    assert_b_fills_the_limit(site, gpus, 2)
+
+
+@pytest.mark.heavy
+def test_unknown_class_draws_the_reserved_gpu_that_it_took(site, gpus):
+    gpus.add_node("A100")
+    gpus.reserve("gpu=1")
+    start(site, "b", **add_unknown_claim(gpus))
+    gpus.await_charge(1)
+    assert find_supplement(site).reservation_id
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("cards", [2, 4])
+def test_mixed_holders_that_are_lost_together_let_no_pod_pass_the_limit(site, gpus, cards):
+    share_two_claims(site, gpus, cards=cards, reserved=1)
+    gpus.add_node("A100")
     site.system.kill_controller()
-    for name in claims:
-        terminate(site, name)
-    site.remove(*claims)
+    terminate(site, "first")
+    terminate(site, "second")
+    site.remove("first", "second")
     site.system.start()
-    start(site, "probe", cpu=0)
-    gpus.await_charge(2)
-    assert site.is_gated("other")
-    site.remove("b")
-    site.await_node("other")
+    assert_b_fills_the_limit(site, gpus, 2)

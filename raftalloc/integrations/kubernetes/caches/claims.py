@@ -119,12 +119,16 @@ class Claims:
             self._pods.refresh(self._users[claim])
         self._schedule_review()
 
-    def reopen(self, preemptor_id: int) -> None:
-        """Open the claims that were closed for a request that no longer waits."""
+    def reopen(self, preemptor_id: int, granted_nodes: Container[str] = ()) -> None:
+        """Open the claims that were closed for a request that no longer waits, except on the nodes that it got."""
         for claim, closure in list(self._closures.items()):
-            if closure.preemptor_id == preemptor_id:
+            is_needed = any(user.node in granted_nodes for user in self.users(claim))
+            if closure.preemptor_id == preemptor_id and not is_needed:
                 del self._closures[claim]
                 self._schedule_review()
+
+    def is_closed_for(self, preemptor_id: int) -> bool:
+        return any(each.preemptor_id == preemptor_id for each in self._closures.values())
 
     def _has_admitted_user(self, claim: str) -> bool:
         return not all(user.is_waiting for user in self._users.get(claim, {}).values())
@@ -146,13 +150,11 @@ class Claims:
         charge = self._measure(pod, reference, ())
         return bool(charge.resources[GPU] or charge.relies_on_payer)
 
-    def count_unallocated_gpus(self, pod: Pod) -> int:
-        """Return the GPUs of a pod's named claims that have no node yet, whichever pod is charged for them."""
+    def measure_unallocated(self, pod: Pod) -> Charge:
+        """Return the charge of a pod's named claims that have no node yet, whichever pod pays it."""
         named = (self._claims.items.get(each.claim) for each in pod.claims if not each.template)
         unallocated = (claim for claim in named if claim and claim.devices is None)
-        return sum(
-            self.devices.measure(each, pod.claim_nodes).resources[GPU] for each in unallocated
-        )
+        return sum((self.devices.measure(each, pod.claim_nodes) for each in unallocated), NO_CHARGE)
 
     def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
         """Return a pod's charge for the GPUs of some of its claims."""

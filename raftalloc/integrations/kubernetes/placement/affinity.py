@@ -125,23 +125,31 @@ class AffinityBuilder:
             ]
         return term
 
-    def _find_too_small_for_claims(
+    def _find_unfit_for_claims(
         self, pod: Pod, allocation: Allocation, restrictions: Restrictions
     ) -> set[str]:
-        """Return the limited nodes that lack the GPUs of shared claims for which another pod is charged.
+        """Return the nodes that lack the GPUs, or the quota of their model, for claims that another pod pays for.
 
         The first pod that binds takes a claim to its node, and the payer could not follow it to these.
         """
         view = self._view
-        gpus = view.claims.count_unallocated_gpus(pod)
-        if gpus <= allocation.resources.get(GPU, 0):
+        shared = view.claims.measure_unallocated(pod)
+        if not shared.resources[GPU]:
+            return set()
+        generated = {each.claim for each in pod.claims if each.template}
+        needed = {GPU: shared.resources[GPU] + view.claims.count_gpus(pod, generated)}
+        if needed[GPU] <= allocation.resources.get(GPU, 0):
             return set()
         users = (user for claim in pod.claims for user in view.claims.users(claim.claim))
         grants = [view.allocations.get(user.allocation_id) for user in users]
         grants += view.allocations.of(allocation.agent_id)
-        payer_nodes = {grant.node_id for grant in grants if grant and GPU in grant.resources}
-        limited = restrictions.free_capacity.keys() - payer_nodes
-        return {node for node in limited if not restrictions.permits(node, {GPU: gpus})}
+        paying = [grant for grant in grants if grant and GPU in grant.resources]
+        unfit = {
+            node for node in restrictions.free_capacity if not restrictions.permits(node, needed)
+        }
+        if not (shared.is_selective or pod.charge.is_selective):
+            unfit = unfit.union(*(restrictions.lacking_quota(grant.id) for grant in paying))
+        return unfit - {grant.node_id for grant in paying}
 
     async def _find_excluded(
         self, pod: Pod, allocation: Allocation
@@ -163,7 +171,7 @@ class AffinityBuilder:
         if not is_displaced:
             usable.add(granted_node)
         excluded = (restrictions.closed | limited) - usable
-        excluded |= self._find_too_small_for_claims(pod, allocation, restrictions)
+        excluded |= self._find_unfit_for_claims(pod, allocation, restrictions)
         # A claim's selector may match no other model, and then the pod could never start.
         if GPU in pod.resources and not pod.charge.is_selective:
             excluded |= restrictions.lacking_quota(allocation.id) - {granted_node}

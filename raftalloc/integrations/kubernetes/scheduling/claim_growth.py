@@ -256,22 +256,16 @@ class ClaimGrowth:
         needed = missing - self.holders.count_held(pod, others)
         if needed <= 0:
             return ""
-        has_supplement = len(others) < len(holders)
-        has_draw = any(each.reservation_id for each in (allocation, *holders))
-        was_move_refused = may_exceed_quota and not has_draw
-        if view.pins_pods or (was_move_refused and not has_supplement):
-            return refusal  # A supplement would be refused for the same reason.
+        if view.pins_pods:
+            return refusal  # A supplement needs rules version 3.
+        node = pod.node or allocation.node_id
         try:
             supplement = await claim_supplements.get_or_request(
-                view, pod, needed, may_exceed_quota=may_exceed_quota
+                view, pod, node, needed, may_exceed_quota=may_exceed_quota
             )
             self.holders.mark_supplemented(pod, supplement.id)
             await claim_supplements.move_and_resize(
-                view,
-                supplement,
-                pod.node or allocation.node_id,
-                needed,
-                may_exceed_quota=may_exceed_quota,
+                view, supplement, node, needed, may_exceed_quota=may_exceed_quota
             )
         except (Forbidden, InvalidRequest, Rejected) as error:
             return str(error)

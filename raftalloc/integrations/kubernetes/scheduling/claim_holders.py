@@ -29,7 +29,7 @@ class Dependent:
 
     Attributes:
         missing: The GPUs that its allocation lacks.
-        refusal: Why no allocation holds some of those, or "" if all are held.
+        refusal: Why no allocation holds some of those on their node, or "" if all are held.
         tried_at: The event loop time of the attempt.
     """
 

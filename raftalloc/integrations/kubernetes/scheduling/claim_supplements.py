@@ -1,7 +1,8 @@
 """Charge claimed GPUs to a second allocation, if a pod's own cannot be enlarged.
 
 A draw from a reservation cannot grow beyond a quota, and no allocation can grow into a reservation. The
-pod's *supplement* can do either. It has the pod's priority, and its preemption or migration evicts the pod.
+pod's *supplement* can do either. If the node's GPUs are reserved or granted to others, it can also be charged
+to the quota alone. It has the pod's priority, and its preemption or migration evicts the pod.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.types_pb2 import Constraint
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Rejected
 from raftalloc.integrations.kubernetes.model.naming import NAME_ATTRIBUTE
@@ -24,7 +26,9 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 
-async def get_or_request(view: View, pod: Pod, gpus: int, *, may_exceed_quota: bool) -> Allocation:
+async def get_or_request(
+    view: View, pod: Pod, node: str, gpus: int, *, may_exceed_quota: bool
+) -> Allocation:
     """Return a pod's supplement, and request one if it has none. A new one may lack its node and size.
 
     Raises:
@@ -33,27 +37,44 @@ async def get_or_request(view: View, pod: Pod, gpus: int, *, may_exceed_quota: b
     for existing in await view.allocations.read(pod.supplement_agent):
         if not existing.replaces_id:
             return existing
+    with suppress(Rejected):
+        return await _allocate(view, _build_ordinary_request(view, pod, gpus, node))
     if may_exceed_quota:
         return await _allocate(view, build_smallest_request(view, pod, pod.supplement_agent))
-    if pod.node:
-        with suppress(Rejected):  # The reservation that had the GPUs may be on another node.
-            return await _allocate(view, _build_ordinary_request(view, pod, gpus, pod.node))
+    # The reservation that had the GPUs may be on another node.
     return await _allocate(view, _build_ordinary_request(view, pod, gpus))
 
 
 async def move_and_resize(
     view: View, supplement: Allocation, node: str, gpus: int, *, may_exceed_quota: bool
 ) -> None:
-    """Charge a supplement for some GPUs of a node."""
+    """Charge a supplement for some GPUs of a node.
+
+    Raises:
+        Rejected: That was refused. With `may_exceed_quota`, the quota is charged anyway, now or at the next try.
+    """
     amounts = {POD_SLOTS: 1, GPU: gpus}
-    is_resized = supplement.resources.get(GPU) != gpus
-    if is_resized and may_exceed_quota and not supplement.reservation_id:
-        await rebind(view, supplement, node, amounts)
-        return
-    if supplement.node_id != node:
-        await rebind(view, supplement, node)
-    if is_resized:
-        await resize(view, supplement, amounts)
+    growth = gpus - supplement.resources.get(GPU, 0)
+    try:
+        if growth and may_exceed_quota and not supplement.reservation_id:
+            await rebind(view, supplement, node, amounts)
+            return
+        if supplement.node_id != node:
+            await rebind(view, supplement, node)
+        if growth:
+            await resize(view, supplement, amounts)
+    except Rejected:
+        if growth > 0 and may_exceed_quota:
+            await _charge_quota_alone(view, supplement, amounts)
+        raise
+
+
+async def _charge_quota_alone(view: View, supplement: Allocation, amounts: dict[str, int]) -> None:
+    if supplement.reservation_id:
+        # A draw cannot be forced to grow. Its end opens a gap, in which it is replaced.
+        await view.allocations.end(supplement)
+    else:
+        await rebind(view, supplement, UNPLACED, amounts)
 
 
 def _build_ordinary_request(view: View, pod: Pod, gpus: int, node: str = "") -> AllocateRequest:

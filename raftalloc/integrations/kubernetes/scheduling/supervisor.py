@@ -125,9 +125,13 @@ class Supervisor:
         view.allocations.subscribe(self._on_allocation)
 
     def _on_allocation(self, allocation: Allocation) -> None:
-        is_request = allocation.state == Allocation.STATE_WAITING
-        if is_request and self._view.allocations.get(allocation.id) is None:
-            self._view.claims.reopen(allocation.id)
+        view = self._view
+        if allocation.state == Allocation.STATE_WAITING:
+            if view.allocations.get(allocation.id) is None:
+                view.claims.reopen(allocation.id)
+        elif view.claims.is_closed_for(allocation.request_id):
+            grants = (each for each in view.allocations.of(allocation.agent_id) if each.node_id)
+            view.claims.reopen(allocation.request_id, {grant.node_id for grant in grants})
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old and (new is None or new.node or new.uid != old.uid):
