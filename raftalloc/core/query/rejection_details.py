@@ -35,6 +35,7 @@ from raftalloc.core.query.unready_nodes import (
 )
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.scheduler.reservations.draws import overruns
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
 from raftalloc.core.state.reservations.access import may_draw
@@ -191,7 +192,11 @@ def _with_reservation(
             kind in amounts
             and booking.start_ms < end_ms
             and not state.reservations.is_late(group.first, state.now_ms)
-            and (amounts[kind].max() >= asked if is_open else amounts[kind].sum() >= excess)
+            and (
+                overruns.most_drawable(state, group, command.priority)[kind] >= asked
+                if is_open
+                else amounts[kind].sum() >= excess
+            )
             and rejection.subject in state.tenant_names(booking.agent_type)
             and may_draw(state, booking, principal, command.agent_type)
         ):

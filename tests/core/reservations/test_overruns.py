@@ -5,10 +5,12 @@ import pytest
 from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.events import Ended, Granted, Migrating, Preempting, Resized, Spared
 from raftalloc.core.model.fleet.node_assignments import Rebind
+from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.model.rules import RULES_9
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query.explanation.explain import explain_pending
+from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve, vector
 from tests.core.support.harness import DAY, HOUR, Harness
 from tools.support.choices import SeededRandom
@@ -114,6 +116,65 @@ def test_another_teams_reservation_does_not_cover_an_overrun(sharers):
     core = Harness(*NODES, quota("a", cpu=4), own, shared("b", "a", "b", cpu=4))
     force(core, cpu=3)
     assert count_grants(core, cpu=1, reservation_id=1) == 1
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_siblings_reservation_does_not_cover_an_overrun(order):
+    teams = quota("org", cpu=8), quota("a", "org"), quota("b", "org")
+    core = Harness(*NODES, *teams, shared("org", "a", cpu=4), shared("b", cpu=4))
+    force(core, cpu=3)
+    assert {team: count_grants(core, team, cpu=1) for team in order} == {"a": 1, "b": 4}
+
+
+def test_own_and_parents_reservation_cover_an_overrun_together():
+    teams = quota("org", cpu=8), quota("a", "org")
+    core = Harness(*NODES, *teams, shared("org", "a", cpu=6), shared(cpu=2))
+    force(core, cpu=3)
+    assert count_grants(core, cpu=1) == 5
+
+
+@pytest.mark.parametrize("reserved", [[], [shared(cpu=4)]], ids=["control", "reserved"])
+@pytest.mark.parametrize(("priority", "grants"), [(commands.HIGH, 5), (commands.LOW, 1)])
+def test_burst_is_as_large_as_without_a_reservation(priority, grants, reserved):
+    spec = QuotaSpec(burst=2000, burst_ms=HOUR, burst_priority=commands.HIGH)
+    team = commands.ApplyQuotas((QuotaNode("a", "", vector({"cpu": 4}), allowance=spec),))
+    core = Harness(*NODES, team, *reserved)
+    force(core, cpu=3)
+    assert count_grants(core, cpu=1, priority=priority) == grants
+
+
+@pytest.mark.parametrize("reservation_id", [0, 1])
+def test_small_draws_do_not_starve_a_large_one(reservation_id):
+    core = Harness(*NODES, quota("a", cpu=4), shared(cpu=4))
+    force(core, cpu=1)
+    small = allocate(cpu=1, priority=commands.LOW, reservation_id=reservation_id)
+    running = [core.submit(small) for _ in range(2)]
+    large = core.submit(allocate(cpu=3, reservation_id=reservation_id, **URGENT))
+    for _ in range(20):
+        core.advance(HOUR // 2)
+        if running:
+            core.release(running.pop(0).subject)
+        if (outcome := core.submit(small)).status == GRANTED:
+            running.append(outcome)
+    assert large.subject in core.values(Granted, "request_id")
+
+
+@pytest.mark.parametrize(("cpus", "is_advised"), [(1, True), (2, False)])
+def test_rejection_advises_a_reservation_only_if_the_overrun_leaves_enough(cpus, is_advised):
+    core = Harness(*NODES, quota("a", cpu=4), reserve(start_ms=0, duration_ms=DAY, cpu=4))
+    force(core, cpu=3)
+    request = allocate(cpu=cpus)
+    envelope = commands.CommandEnvelope(request)
+    rejection = add_rejection_details(core.state, envelope, core.submit(request).rejection)
+    assert bool(rejection.reserved) == is_advised
+
+
+def test_explain_names_every_exceeded_limit():
+    core = Harness(*NODES, quota("org", cpu=4), quota("a", "org", cpu=4), shared(cpu=4))
+    force(core, cpu=3)
+    waiting = core.submit(allocate(cpu=2, wait_ms=DAY))
+    blockers = explain_pending(core.state, waiting.subject).blockers
+    assert [(each.subject, each.available) for each in blockers] == [("a", 1), ("org", 1)]
 
 
 def fill_reserved_node_with_low_work():

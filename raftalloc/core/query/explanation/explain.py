@@ -278,7 +278,10 @@ def _explain_choice(
     if allowed_nodes is None and (not feasible or (members > 1 and not result.shortfall)):
         blockers += pool_blockers(state, role, role_size)
     if allowed_nodes is None and (group := find_suitable(state, queued)):
-        blockers = _add_shared_blocker(state, blockers, group, queued, members)
+        if _find_overruns(state, queued, members):
+            blockers = [each for each in blockers if each.code != RESERVED]  # It is its own.
+        else:
+            blockers.append(_shared_blocker(state, group, queued, members))
         impossible = None
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
     distinct = tuple(dict.fromkeys(blockers))
@@ -362,19 +365,14 @@ def _unopened_blocker(state: State, subject: str) -> Blocker:
     return Blocker(rejections.RESERVATION_NOT_OPEN, subject, "", 0, 0, message=message)
 
 
-def _add_shared_blocker(
-    state: State, blockers: list[Blocker], group: Group, queued: Queued, members: int
-) -> list[Blocker]:
-    """Add why a shared reservation does not serve a request. An overrun replaces the blockers of its kinds."""
-    reserved = tuple(pair for pair in queued.demand if pair[0] in group.amounts.reserved)
-    has_room = group.first.open and group.amounts.may_fit(reserved)
-    overrun = overruns.find_shortfall(state, group, reserved, members) if has_room else None
-    if overrun is None:
-        return [*blockers, _shared_blocker(state, group, queued, members)]
-    exceeded = checks.to_blocker(state, overrun)
-    drawn_kinds = {exceeded.kind, *dict(reserved)}
-    others = [each for each in blockers if each.kind not in drawn_kinds and each.code != RESERVED]
-    return [exceeded, *others]
+def _find_overruns(state: State, queued: Queued, members: int) -> list[checks.Shortfall]:
+    """Return the exceeded limits that keep a request from a shared reservation which has room for it."""
+    group = find_suitable(state, queued) if state.allocations.exceeding_quota else None
+    if group is None or not group.first.open:
+        return []
+    reserved = (pair for pair in queued.demand if pair[0] in group.amounts.reserved)
+    has_room = group.amounts.may_fit(reserved)
+    return overruns.find_shortfalls(state, group, queued, members) if has_room else []
 
 
 def _shared_blocker(state: State, group: Group, queued: Queued, members: int) -> Blocker:
@@ -436,6 +434,8 @@ def quota_shortfalls(
     """Return the quota rules that block a request even with an imposed end."""
     if allowed_nodes is not None and state.rules.migration_charged_once:
         return []  # A migration is already charged.
+    if exceeded := _find_overruns(state, queued, members):
+        return exceeded  # To draw takes less quota than to start beside the reservation.
     found, shortened = (
         list(
             checks.find_shortfalls(

@@ -18,6 +18,7 @@ from raftalloc.core.scheduler.reservations.draws import (
     draw_rules,
     fleet_parts,
     from_reservation,
+    overruns,
     rules4,
     windows,
 )
@@ -121,7 +122,10 @@ def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: R
 
     That holds if it would fit were nothing drawn. Only such a request keeps capacity from later ones.
     """
-    if rejection.code != rejections.RESERVATION_EXHAUSTED:
+    is_overrun = rejection.code == rejections.QUOTA_EXCEEDED and overruns.find_shortfalls(
+        state, group, queued, next_members(queued).count
+    )
+    if not (is_overrun or rejection.code == rejections.RESERVATION_EXHAUSTED):
         return False
     reserved_request, _ = split_request(state, largest_amounts(group), next_members(queued))
     demand = compile_pending(state, reserved_request)

@@ -170,7 +170,8 @@ def _build_waiting_part(state: State, group: Group, queued: Queued) -> FleetPart
         return None
     claimed = _claimed(state, group, queued)
     room = _count_room(group, demand, claimed)
-    total = min([sum(room.values()), *_counts_beside_overruns(state, group, demand, claimed)])
+    left = overruns.count_left(state, group, queued.priority)
+    total = min([sum(room.values()), *_counts_beside_overruns(left, demand, claimed)])
     if total < members:
         return None
     return replace(_build_part(state, group, rest, demand, room), count=min(queued.count, total))
@@ -218,10 +219,9 @@ def _count_room(
 
 
 def _counts_beside_overruns(
-    state: State, group: Group, reserved: Demand, claimed: Counter[tuple[int, str]]
+    left: dict[str, int], reserved: Demand, claimed: Counter[tuple[int, str]]
 ) -> Iterator[int]:
     """Yield how many members each kind with an overrun has room for, so that no victim ends in vain."""
-    left = overruns.count_left(state, group)
     for kind, amount in reserved.resources:
         if kind in left:
             promised = sum(each for (_, name), each in claimed.items() if name == kind)

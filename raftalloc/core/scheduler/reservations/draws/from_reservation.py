@@ -251,7 +251,7 @@ def check_draw_quota(
     if_undrawn: bool = False,
 ) -> Rejection | None:
     """Check the quota rules that a reservation does not set aside. `if_undrawn` leaves out overruns."""
-    if not if_undrawn and (rejection := _check_overruns(state, reservation, demand, members)):
+    if not if_undrawn and (rejection := _check_overruns(state, reservation, queued, members)):
         return rejection
     if not (state.quotas.specs or state.has_budgets or queued.terms.budget):
         return None
@@ -291,7 +291,7 @@ def check_growth(
     """
     return (
         _check_remaining(reservation, growth)
-        or _check_overruns(state, reservation, demand, 1)
+        or _check_overruns(state, reservation, growth, 1)
         or _check_available(state, reservation, demand, 1)
         or _check_suppliers(state, reservation, demand)
         or _check_agent_limits(state, reservation, growth, demand)
@@ -382,11 +382,11 @@ def _no_supplier_rejection(state: State, reservation: Reservation) -> Rejection:
 
 
 def _check_overruns(
-    state: State, reservation: Reservation, demand: Demand, members: int
+    state: State, reservation: Reservation, queued: Queued, members: int
 ) -> Rejection | None:
     group = state.reservations.groups[reservation.group_id]
-    shortfall = overruns.find_shortfall(state, group, demand.resources, members)
-    return checks.to_rejection(state, shortfall) if shortfall else None
+    shortfalls = overruns.find_shortfalls(state, group, queued, members)
+    return checks.to_rejection(state, shortfalls[0]) if shortfalls else None
 
 
 def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
