@@ -250,6 +250,51 @@ def test_supplement_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(site, gpus
 
 
 @pytest.mark.heavy
+def test_supplement_does_not_displace_the_holder_of_its_pods_other_claim(site, gpus):
+    node = gpus.add_node("A100", "A100")
+    first, second = (gpus.add_claim(name, request()) for name in ("first", "second"))
+    start(site, "first", **first)
+    gpus.reserve("gpu=1")
+    start(site, "second", **second)
+    start(site, "b", **combine(first, second), **URGENT)
+    with closing(site, node, CORDON):
+        terminate(site, "second")
+        site.remove("second")
+        site.await_event("b", "ResizeRejected")
+    eventually(lambda: gpus.charged() == 2)
+    assert all(each.node_id == node for each in site.allocations() if each != find_supplement(site))
+    assert not terminating(site)
+
+
+@pytest.mark.heavy
+def test_supplement_without_a_node_shrinks_after_a_takeover(site, gpus):
+    node = share_two_claims(site, gpus, cards=2, reserved=2)
+    first = {"resourceClaims": site.pods()["first"]["spec"]["resourceClaims"]}
+    with closing(site, node, CORDON):
+        terminate(site, "first")
+        terminate(site, "second")
+        site.remove("first", "second")
+        eventually(lambda: (each := find_supplement(site)) and each.resources.get("gpu") == 2000)
+    start(site, "successor", **first, **URGENT)
+    restart(site)
+    eventually(lambda: gpus.charged() == 2)
+    assert site.is_gated("other")
+
+
+@pytest.mark.heavy
+def test_sharer_follows_a_selective_payer_to_a_limited_model(site, gpus):
+    gpus.add_node("A100", "A100")
+    gpus.add_node("H100", "H100", labels={"fast": "yes"})
+    gpus.limit(2, "gpu:H100")
+    shared = gpus.add_claim("shared", request())
+    selective = gpus.add_template("h100", request(model="H100"))
+    site.add_pod("a", group="team", size=2, **combine(shared, selective))
+    site.add_pod("b", group="team", size=2, select={"fast": "yes"}, **shared)
+    eventually(lambda: len(site.placed()) == 2)
+    gpus.await_charge(2)
+
+
+@pytest.mark.heavy
 def test_unknown_class_draws_the_reserved_gpu_that_it_took(site, gpus):
     gpus.add_node("A100")
     gpus.reserve("gpu=1")

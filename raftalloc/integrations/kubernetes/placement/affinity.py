@@ -140,15 +140,17 @@ class AffinityBuilder:
         needed = {GPU: shared.resources[GPU] + view.claims.count_gpus(pod, generated)}
         if needed[GPU] <= allocation.resources.get(GPU, 0):
             return set()
-        users = (user for claim in pod.claims for user in view.claims.users(claim.claim))
+        users = [user for claim in pod.claims for user in view.claims.users(claim.claim)]
         grants = [view.allocations.get(user.allocation_id) for user in users]
         grants += view.allocations.of(allocation.agent_id)
         paying = [grant for grant in grants if grant and GPU in grant.resources]
         unfit = {
             node for node in restrictions.free_capacity if not restrictions.permits(node, needed)
         }
-        if not (shared.is_selective or pod.charge.is_selective):
-            unfit = unfit.union(*(restrictions.lacking_quota(grant.id) for grant in paying))
+        if not (shared.is_selective or any(each.charge.is_selective for each in (pod, *users))):
+            # An unplaced grant is charged for no model, so it would exclude every limited one.
+            placed = (grant for grant in paying if grant.node_id != UNPLACED)
+            unfit = unfit.union(*(restrictions.lacking_quota(grant.id) for grant in placed))
         return unfit - {grant.node_id for grant in paying}
 
     async def _find_excluded(

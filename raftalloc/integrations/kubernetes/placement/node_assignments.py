@@ -12,7 +12,7 @@ from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
@@ -20,9 +20,17 @@ if TYPE_CHECKING:
 
 
 async def rebind(
-    view: View, allocation: Allocation, node: str, amounts: Mapping[str, int] | None = None
+    view: View,
+    allocation: Allocation,
+    node: str,
+    amounts: Mapping[str, int] | None = None,
+    *,
+    staying_ids: Iterable[int] = (),
 ) -> None:
-    """Move an allocation to a node or `UNPLACED`. `amounts` are charged even beyond its quota."""
+    """Move an allocation to a node or `UNPLACED`. `amounts` are charged even beyond its quota.
+
+    `staying_ids` names further allocations that it must not displace.
+    """
     pods = () if node == UNPLACED else view.occupancy.on(node)
     running_ids = {pod.allocation_id for pod in pods if _must_stay(view, pod)}
     request = RebindRequest(
@@ -31,7 +39,7 @@ async def rebind(
         agent_id=allocation.agent_id,
         node_id=node,
         resources=amounts,
-        running_ids=sorted(running_ids | view.allocations.retained.keys()),
+        running_ids=sorted(running_ids.union(view.allocations.retained, staying_ids)),
     )
     await view.client.allocator.rebind(request)
 

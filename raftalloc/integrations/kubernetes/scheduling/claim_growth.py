@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.model.pods import is_provided
@@ -265,7 +266,12 @@ class ClaimGrowth:
             )
             self.holders.mark_supplemented(pod, supplement.id)
             await claim_supplements.move_and_resize(
-                view, supplement, node, needed, may_exceed_quota=may_exceed_quota
+                view,
+                supplement,
+                node,
+                needed,
+                holder_ids={each.id for each in others},
+                may_exceed_quota=may_exceed_quota,
             )
         except (Forbidden, InvalidRequest, Rejected) as error:
             return str(error)
@@ -285,12 +291,17 @@ class ClaimGrowth:
     async def trim(self, allocation: Allocation) -> None:
         """Shrink a holder that no pod owns to the GPUs that it retains, and keep it on their node."""
         pod = self._view.allocations.retained.get(allocation.id)
+        is_unplaced = allocation.node_id == UNPLACED
         if pod and pod.node not in ("", allocation.node_id) and not self._view.pins_pods:
             with suppress(Forbidden, InvalidRequest, Rejected):
                 await rebind(self._view, allocation, pod.node)
+                is_unplaced = False
         # A draw must keep some of a reserved kind, so no kind of the node is dropped.
         amounts = {kind: 1 for kind in allocation.resources if not is_provided(kind)}
         amounts[GPU] = self.holders.retained_gpus(allocation)
         if amounts[GPU] and amounts != dict(allocation.resources):
             with suppress(Forbidden, InvalidRequest, Rejected):  # It then keeps its size.
-                await resize(self._view, allocation, amounts)
+                if is_unplaced and not allocation.reservation_id:
+                    await rebind(self._view, allocation, UNPLACED, amounts)
+                else:
+                    await resize(self._view, allocation, amounts)

@@ -46,9 +46,15 @@ async def get_or_request(
 
 
 async def move_and_resize(
-    view: View, supplement: Allocation, node: str, gpus: int, *, may_exceed_quota: bool
+    view: View,
+    supplement: Allocation,
+    node: str,
+    gpus: int,
+    *,
+    holder_ids: set[int],
+    may_exceed_quota: bool,
 ) -> None:
-    """Charge a supplement for some GPUs of a node.
+    """Charge a supplement for some GPUs of a node, beside those of its pod's other holders.
 
     Raises:
         Rejected: That was refused. With `may_exceed_quota`, the quota is charged anyway, now or at the next try.
@@ -57,10 +63,10 @@ async def move_and_resize(
     growth = gpus - supplement.resources.get(GPU, 0)
     try:
         if growth and may_exceed_quota and not supplement.reservation_id:
-            await rebind(view, supplement, node, amounts)
+            await rebind(view, supplement, node, amounts, staying_ids=holder_ids)
             return
         if supplement.node_id != node:
-            await rebind(view, supplement, node)
+            await rebind(view, supplement, node, staying_ids=holder_ids)
         if growth:
             await resize(view, supplement, amounts)
     except Rejected:
