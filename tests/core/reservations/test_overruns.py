@@ -177,6 +177,14 @@ def test_explain_names_every_exceeded_limit():
     assert [(each.subject, each.available) for each in blockers] == [("a", 1), ("org", 1)]
 
 
+def test_explain_names_the_limit_of_an_unreserved_kind_too():
+    core = Harness(*NODES, quota("a", cpu=4, memory=8), shared(cpu=4), allocate(memory=7))
+    force(core, cpu=3)
+    waiting = core.submit(allocate(cpu=2, memory=4, wait_ms=DAY))
+    blockers = explain_pending(core.state, waiting.subject).blockers
+    assert [each.kind for each in blockers] == ["cpu", "memory"]
+
+
 def fill_reserved_node_with_low_work():
     """Reserve the cores of `n1`, and let four LOW allocations take its memory."""
     preemption = commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0)

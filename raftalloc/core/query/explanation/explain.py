@@ -434,8 +434,6 @@ def quota_shortfalls(
     """Return the quota rules that block a request even with an imposed end."""
     if allowed_nodes is not None and state.rules.migration_charged_once:
         return []  # A migration is already charged.
-    if exceeded := _find_overruns(state, queued, members):
-        return exceeded  # To draw takes less quota than to start beside the reservation.
     found, shortened = (
         list(
             checks.find_shortfalls(
@@ -444,7 +442,11 @@ def quota_shortfalls(
         )
         for run in (queued, shortest_run(state, queued))
     )
-    return shortened if found else []
+    shortfalls = shortened if found else []
+    # To draw takes less quota than to start beside the reservation, so an overrun replaces those of its kind.
+    exceeded = _find_overruns(state, queued, members)
+    columns = [each.column for each in exceeded]
+    return [*exceeded, *(each for each in shortfalls if each.column not in columns)]
 
 
 def _quota_blockers(
