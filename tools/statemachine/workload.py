@@ -638,6 +638,11 @@ class Workload:
             consolidate=self.pick(False, True),
         )
 
+    def _agent_limits(self) -> Vector:
+        cores = self.cores(2, 4) * self.uses("agent limits", 0.08)
+        limits = cores + self._model_amounts(0.1) + self._sum_limits(0.1)
+        return tuple(sorted(limits))  # As the server does.
+
     def apply_quotas(self, name: str = "") -> c.ApplyQuotas:
         may_refuse = not name and self.state.rules.unknown_callers_refused
         if may_refuse and self.uses("unknown types refused", 0.1):
@@ -653,9 +658,7 @@ class Workload:
             borrowing=(nominal and self.pick((), self.cores(0, 2, 4)))
             + (model_nominal and self.pick((), model_nominal)),
             lending=nominal and self.pick((), (), self.cores(0)),
-            agent_limits=self.cores(2, 4) * self.uses("agent limits", 0.08)
-            + self._model_amounts(0.1)
-            + self._sum_limits(0.1),
+            agent_limits=self._agent_limits(),
             allocations_max=self.pick(1, 3) if self.uses("counts", 0.06) else -1,
             agent_allocations_max=self.pick(1, 2) if self.uses("counts", 0.06) else -1,
             soft=self.uses("soft", 0.06),
