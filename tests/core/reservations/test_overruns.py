@@ -1,4 +1,4 @@
-"""What `Rebind` charges beyond a limit counts as drawn from the same quota's reservations."""
+"""If `Rebind` puts a quota over its limit, the excess counts as drawn from that quota's reservations."""
 
 import pytest
 

@@ -279,7 +279,8 @@ def _explain_choice(
         blockers += pool_blockers(state, role, role_size)
     if allowed_nodes is None and (group := find_suitable(state, queued)):
         if _find_overruns(state, queued, members):
-            blockers = [each for each in blockers if each.code != RESERVED]  # It is its own.
+            # The request may use this reservation, so only the exceeded limit blocks it.
+            blockers = [each for each in blockers if each.code != RESERVED]
         else:
             blockers.append(_shared_blocker(state, group, queued, members))
         impossible = None
@@ -443,7 +444,7 @@ def quota_shortfalls(
         for run in (queued, shortest_run(state, queued))
     )
     shortfalls = shortened if found else []
-    # To draw takes less quota than to start beside the reservation, so an overrun replaces those of its kind.
+    # A draw needs a smaller raise of the limit than an ordinary grant, so report the draw's shortfall.
     exceeded = _find_overruns(state, queued, members)
     columns = [each.column for each in exceeded]
     return [*exceeded, *(each for each in shortfalls if each.column not in columns)]

@@ -76,6 +76,7 @@ async def move_and_resize(
 
 
 async def _charge_quota_alone(view: View, supplement: Allocation, amounts: dict[str, int]) -> None:
+    """Charge a supplement to its quota without a node."""
     if supplement.reservation_id:
         # A draw cannot be forced to grow. Its end opens a gap, in which it is replaced.
         await view.allocations.end(supplement)

@@ -1,4 +1,4 @@
-"""Count what `Rebind` has charged beyond a limit as drawn from the reservations that the same quota pays for.
+"""If `Rebind` puts a quota over its limit, count that *overrun* as drawn from the quota's reservations.
 
 A reservation keeps its quota, and a draw needs no other. A team could thus use its whole reservation as well as
 such an overrun. The overrun's allocation cannot always be a draw itself: its node may be closed to new work.
@@ -141,9 +141,9 @@ def _sum_forced(state: State, column: int) -> Counter[int]:
 
 
 def _count_undrawn(state: State, quota: int, column: int, forced: Counter[int]) -> int:
-    """Return what can cover a quota's overrun: its own undrawn amount, and what forced work takes below it.
+    """Return a quota's own undrawn amount, plus the part of its descendants' that their overruns use.
 
-    The rest of its descendants' reservations covers nothing, because they can still draw it.
+    The descendants can still draw the rest of their reservations, so it cannot offset this quota's overrun.
     """
     held = state.quotas.held[:, column]
     children = list(state.quotas.child_rows.get(quota, ()))
