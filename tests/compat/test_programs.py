@@ -72,11 +72,10 @@ ALLOCATORS = {
     "used embedded data": "embedded",
 }
 
-_SHARED_KEYS = {"acquire_duplicate_key": (1, "two blocks ran on one grant")}
 _TAKEOVER = {
     "acquire_retry_after_death": (True, "a retry shared the earlier caller's fencing token")
 }
-DIFFERENCES = {"0.8.0": _SHARED_KEYS | _TAKEOVER, "0.9.0": _TAKEOVER}
+DIFFERENCES = {"0.9.0": _TAKEOVER, "0.10.0": {}}
 """By release and program, the result in that release and its reason."""
 
 

@@ -43,6 +43,7 @@ STEPS = (
     ("limit set openai requests=600/min", 0),
     ("limit set billed requests=6000/s", 0),
     ("limit set crm requests=5/s --quota batch --each-agent", 0),
+    ("limit set crm requests=2/s --quota auditor --each-agent --nested", 0),
     ("price set cpu=0.04 gpu=2 billed:input_tokens=2.5 billed:output_tokens=10", 0),
     ("quota set research --budget tokens.billed=20000/day --workflow-budget cost=5", 0),
     ("quota adjust research tokens.billed=100 --reason correction", 0),
@@ -102,6 +103,7 @@ def write_fixtures(directory, output):
             deployment.online(command, exit_code)
         asyncio.run(make_billed_call(deployment))
         (finished,) = deployment.online("allocation list --workflow finished")["allocations"]
+        deployment.online(f"allocation resize {finished['id']} cpu=1 matlab=1")
         deployment.online(f"allocation release {finished['id']}")
         expected = {"usage": finished_usage(deployment)}
         expected["queries"] = {
