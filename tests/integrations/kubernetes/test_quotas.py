@@ -198,3 +198,19 @@ def test_published_limits_allow_whatever_raftalloc_can_grant():
         quota({}, limit=8000),
     ]
     assert quota_mapping.effective_limits(ancestry) == {"cpu": 3000, "allocations": 4}
+
+
+@pytest.mark.parametrize(
+    ("classes", "others", "expected"),
+    [
+        ({"mig.nvidia.com": "0"}, {}, {}),
+        ({"mig.nvidia.com": "2", "h100": "1"}, {"cpu": "1"}, {"cpu": 1000}),
+        ({"mig.nvidia.com": "2"}, {"requests.nvidia.com/gpu": "1"}, {"gpu": 3000}),
+        ({"mig.nvidia.com": "2", "gpu.nvidia.com": "1"}, {}, {"gpu": 3000}),
+        ({"gpu.nvidia.com": "0"}, {}, {"gpu": 0}),
+    ],
+)
+def test_limit_on_a_narrower_class_counts_only_beside_a_general_one(classes, others, expected):
+    hard = {f"{name}.deviceclass.resource.k8s.io/devices": limit for name, limit in classes.items()}
+    known = ["gpu.nvidia.com", "mig.nvidia.com", "h100"]
+    assert quota_mapping.import_limits([hard, others], gpu_classes=known) == expected

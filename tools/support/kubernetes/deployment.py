@@ -24,9 +24,9 @@ GATES = [{"name": GATE}]
 
 
 class Controller:
-    """A controller process."""
+    """A controller process. `source` is a release's package, to run instead of the working tree."""
 
-    def __init__(self, kubeconfig, cluster, tls, arguments):
+    def __init__(self, kubeconfig, cluster, tls, arguments, source=None):
         (port,) = free_ports(1)
         self.log = cluster.directory / f"controller-{port}.log"
         self._http = httpx2.Client(base_url=f"http://{HOST}:{port}", trust_env=False, timeout=30)
@@ -36,6 +36,8 @@ class Controller:
             "RAFTALLOC_TLS_CERTIFICATE": tls.certificate,
             "RAFTALLOC_TLS_KEY": tls.key,
         }
+        if source:
+            environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
         command = [sys.executable, "-m", "raftalloc.cli.main", "kubernetes", *arguments]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
@@ -73,8 +75,8 @@ class Deployment:
         CertificateAuthority(directory, cluster_id, now_s()).issue_client(principal)
         self._controller_tls = TlsFiles.of_client(directory, f"client-{principal}")
 
-    def start_controller(self, kubeconfig, *arguments):
-        controller = Controller(kubeconfig, self.cluster, self._controller_tls, arguments)
+    def start_controller(self, kubeconfig, *arguments, source=None):
+        controller = Controller(kubeconfig, self.cluster, self._controller_tls, arguments, source)
         self.controllers.append(controller)
         eventually(controller.is_ready)
         return controller

@@ -10,10 +10,11 @@ from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, DEVICE_UNITS, GPU
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
 from raftalloc.integrations.kubernetes.model.quantities import GPU_RESOURCES, parse_quantity
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from raftalloc.api.v1 import quotas_pb2
 
@@ -53,8 +54,7 @@ def import_limits(
             amount = parse_quantity(text)
             tightest[name] = min(amount, tightest.get(name, amount))
     limits: Limits = {}
-    class_names = (f"{name}.deviceclass.resource.k8s.io/devices" for name in gpu_classes)
-    for kind, names in (_NAMES | {GPU: (*_NAMES[GPU], *class_names)}).items():
+    for kind, names in (_NAMES | {GPU: _gpu_limit_names(tightest, gpu_classes)}).items():
         amounts = [tightest[name] for name in names if name in tightest]
         if not amounts:
             continue
@@ -64,6 +64,19 @@ def import_limits(
         unit = parse_quantity(f"1{_UNITS[kind]}")
         limits[kind] = min(ceil(total / unit), AMOUNT_MAX)
     return limits
+
+
+def _gpu_limit_names(limited: Container[str], gpu_classes: Iterable[str]) -> tuple[str, ...]:
+    """Return the names whose limits add up to `gpu`.
+
+    A limit on a narrower class, such as MIG devices, says nothing about the other GPUs. So it counts
+    only beside a limit on a vendor's GPUs.
+    """
+    by_class = {name: f"{name}.deviceclass.resource.k8s.io/devices" for name in gpu_classes}
+    general = (*_NAMES[GPU], *(by_class[name] for name in GPU_DRIVERS if name in by_class))
+    if not any(name in limited for name in general):
+        return ()
+    return (*_NAMES[GPU], *by_class.values())
 
 
 def export_limits(limits: Limits) -> dict[str, str]:
