@@ -37,6 +37,7 @@ class Job:
         exit_signal: The signal that ended the command, or 0.
         is_interrupted: Whether the job was told to exit. A command that handles that signal and
             succeeds clears it, except after SIGTERM.
+        has_unhandled_sigint: Whether SIGINT ended the command, or came after its exit.
         has_timed_out: Whether the reaper killed the command because of `set_timeout`.
         exited_cpu_s: The CPU time of the processes that the reaper has waited for.
     """
@@ -47,12 +48,13 @@ class Job:
         """Start the command, or raise `OSError`."""
         self.exit_code: int | None = None
         self.exit_signal = 0
-        self.is_interrupted = self.has_timed_out = False
+        self.is_interrupted = self.has_unhandled_sigint = self.has_timed_out = False
         self.exited_cpu_s = 0.0
         self._is_stopping = False
         self._pid = 0
         self._start_error = errno.ECHILD
         self._stop_signal = 0
+        self._exit_status: int | None = None
         self._caller_ignores_reads = terminal.stop_ignoring_reads()
         self._reaper, self._timeouts, self._reports = _start_reaper(command, environment)
         # An inherited SIG_IGN discards exit statuses.
@@ -75,8 +77,7 @@ class Job:
 
     def send(self, signum: int) -> None:
         """Send SIGTERM or SIGKILL to every process, and another signal to the command's group."""
-        self._is_stopping |= signum == signal.SIGTERM
-        self.is_interrupted |= signum in EXIT_SIGNALS
+        self._record_signal(signum)
         others = self.process_ids() if signum in (signal.SIGTERM, signal.SIGKILL) else []
         if signum == signal.SIGTERM:
             others = _without_nested_jobs(others)
@@ -103,10 +104,12 @@ class Job:
 
     def poll(self) -> bool:
         """Handle changes of state, and return whether any process of the job is left."""
-        self.is_interrupted |= self._terminal.relay_keys()
+        self._record_signal(self._terminal.relay_keys())
         with suppress(BlockingIOError):
             while self._has_reaper:
                 self._read_reports()
+        if self._exit_status is not None and self.exit_code is None:
+            self._on_exit(self._exit_status)
         if not self._has_reaper and self.exit_code is None:  # Someone killed the reaper.
             self.send(signal.SIGKILL)
             self.exit_code = SIGNAL_EXIT_BASE + signal.SIGKILL
@@ -125,6 +128,7 @@ class Job:
     def close(self) -> None:
         """Kill whatever is left, and take the terminal back."""
         self._close_pipes()
+        self._record_signal(self._terminal.flush_keys())
         self._terminal.close()
         self._watchdog.communicate()
 
@@ -156,14 +160,24 @@ class Job:
                 case reaper.CPU_MS:
                     self.exited_cpu_s = number / 1000
                 case reaper.TIMED_OUT:
-                    self.has_timed_out = self.exit_code is None
+                    self.has_timed_out = self._exit_status is None
                 case reaper.STATUS if os.WIFSTOPPED(number):
                     self._stop_signal = os.WSTOPSIG(number)
                 case reaper.STATUS:
-                    code = os.waitstatus_to_exitcode(number)
-                    self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-                    self.exit_signal = max(0, -code)
-                    self.is_interrupted &= self._is_stopping or code != 0
+                    self._exit_status = number
+
+    def _record_signal(self, signum: int) -> None:
+        self._is_stopping |= signum == signal.SIGTERM
+        self.is_interrupted |= signum in EXIT_SIGNALS
+        self.has_unhandled_sigint |= signum == signal.SIGINT and self.exit_code is not None
+
+    def _on_exit(self, status: int) -> None:
+        self._record_signal(self._terminal.flush_keys())  # The command may have handled this key.
+        code = os.waitstatus_to_exitcode(status)
+        self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
+        self.exit_signal = max(0, -code)
+        self.has_unhandled_sigint = self.exit_signal == signal.SIGINT
+        self.is_interrupted &= self._is_stopping or code != 0
 
     def _on_stop(self, signum: int) -> None:
         """Give the command the terminal, or else stop with it so that the shell regains control."""

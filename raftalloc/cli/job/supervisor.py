@@ -24,6 +24,7 @@ KILL_DELAY_S: Final = 1.0
 """The least time from SIGTERM to SIGKILL when an allocation ends without notice."""
 LEFTOVER_GRACE_S: Final = 10.0
 """How long processes may outlive the command that started them, and then how long they may outlive SIGTERM."""
+_LEFTOVER_NOTICE_S: Final = 2.0
 _NAMES_MAX: Final = 5
 _POLL_S: Final = 0.05
 _MOVE_POLL_S: Final = 0.5
@@ -63,8 +64,8 @@ class Supervisor:
         """Return when no process of the job is left."""
         allocation = self._allocation
         moved = asyncio.create_task(self._wait_moved_away())
-        has_notice = False
-        kill_at = leftovers_until = math.inf
+        has_notice = has_explained_wait = False
+        kill_at = exited_at = math.inf
         try:
             while job.poll():
                 job.set_timeout(self.seconds_covered())
@@ -80,10 +81,13 @@ class Supervisor:
                     notify(f"{notice}; stopping the command")
                     self._advise_on_outage()
                 elif job.exit_code is not None and kill_at == math.inf:
-                    leftovers_until = min(leftovers_until, loop_time() + LEFTOVER_GRACE_S)
-                    if job.is_interrupted or loop_time() >= leftovers_until:
+                    exited_at = min(exited_at, loop_time())
+                    if job.is_interrupted or loop_time() >= exited_at + LEFTOVER_GRACE_S:
                         kill_at = loop_time() + LEFTOVER_GRACE_S
                         _stop_leftovers(job)
+                    elif loop_time() >= exited_at + _LEFTOVER_NOTICE_S and not has_explained_wait:
+                        has_explained_wait = True
+                        _explain_wait(job)
                 has_ended = self._loss or (moved.done() and allocation.id != self._original_id)
                 is_leftover = job.exit_code is not None and not notice
                 if loop_time() >= kill_at and (has_ended or is_leftover):
@@ -174,17 +178,26 @@ class Supervisor:
             await asyncio.sleep(_MOVE_POLL_S)
 
 
+def _explain_wait(job: Job) -> None:
+    if names := _name_processes(job):
+        notify(f"the command has exited; waiting up to {LEFTOVER_GRACE_S:g} s for {names}")
+
+
 def _stop_leftovers(job: Job) -> None:
     """Stop the processes that outlive the command, and name them unless the caller asked for the stop."""
-    pids = [] if job.is_interrupted else job.process_ids()
-    names = [f"{host.process_name(pid)!r} ({pid})" for pid in pids[:_NAMES_MAX]]
+    names = "" if job.is_interrupted else _name_processes(job)
     job.terminate()
     if names:
-        others = f" and {len(pids) - len(names)} more" if len(pids) > len(names) else ""
         notify(
-            f"warning: stopping {', '.join(names)}{others}, still running {LEFTOVER_GRACE_S:g} s "
+            f"warning: stopping {names}, still running {LEFTOVER_GRACE_S:g} s "
             "after the command exited; the command must wait for any work that has to finish"
         )
+
+
+def _name_processes(job: Job) -> str:
+    pids = job.process_ids()
+    names = ", ".join(f"{host.process_name(pid)!r} ({pid})" for pid in pids[:_NAMES_MAX])
+    return f"{names} and {len(pids) - _NAMES_MAX} more" if len(pids) > _NAMES_MAX else names
 
 
 def notify(text: str) -> None:

@@ -67,13 +67,19 @@ class SharedTerminal:
             _set_foreground(os.getpgrp())
         return is_lent
 
-    def relay_keys(self) -> bool:
-        """Pass a Ctrl-C that reached only the job on to the caller, and return whether there was one."""
+    def relay_keys(self) -> int:
+        """Pass a Ctrl-C that reached only the job on to the caller, and return its signal or 0."""
         if self._listener is None or self._listener.poll() is None:
-            return False
-        was_pressed = self._stop_listening()
+            return 0
+        return self.flush_keys()
+
+    def flush_keys(self) -> int:
+        """Like `relay_keys`, but include a key that the listener has not yet had time to report."""
+        if self._listener is None:
+            return 0
+        signum = self._stop_listening()
         self._listen()
-        return was_pressed
+        return signum
 
     @contextmanager
     def not_relaying(self) -> Iterator[None]:
@@ -112,17 +118,17 @@ class SharedTerminal:
             assert self._listener.stdout is not None
             self._listener.stdout.readline()  # The traps are set.
 
-    def _stop_listening(self) -> bool:
-        """End the listener, relay the key that it saw, and return whether there was one."""
+    def _stop_listening(self) -> int:
+        """End the listener, relay the key that it saw, and return its signal or 0."""
         listener, self._listener = self._listener, None
         if listener is None:
-            return False
+            return 0
         listener.send_signal(signal.SIGCONT)
         listener.communicate()
         if listener.returncode not in KEY_SIGNALS or self._is_job_a_shell():
-            return False
+            return 0
         _send_with_action(-os.getpgrp(), listener.returncode, signal.SIG_IGN)
-        return True
+        return listener.returncode
 
     def _on_caller_access(self, signum: int, _frame: object) -> None:
         """Return the terminal to another process of the caller's group, as in `run ... | less`."""
@@ -175,9 +181,9 @@ def _is_caller_in_foreground() -> bool:
     if group == os.getpgrp():
         return True
     callers = set(host.group_members(os.getpgrp()))
-    lineages = list(filter(None, map(host.ancestors, host.group_members(group))))
+    living = list(filter(host.process_start_ticks, host.group_members(group)))
     # A `run` that was killed leaves the terminal with an empty group.
-    return not lineages or any(map(callers.intersection, lineages))
+    return not living or any(callers.intersection(host.ancestors(pid)) for pid in living)
 
 
 def _start_probe(group: int) -> subprocess.Popen[bytes] | None:

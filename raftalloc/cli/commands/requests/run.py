@@ -171,8 +171,7 @@ def run(
         raise _start_failure(connection, command[0], errno.EACCES if exists else errno.ENOENT)
     runner = _Runner(connection, request, command, job, notice_ms / 1000)
     exit_code = connection.call(runner.run)
-    if exit_code == SIGNAL_EXIT_BASE + signal.SIGINT:
-        runner.pass_on_interrupt()
+    runner.pass_on_interrupt()
     raise typer.Exit(exit_code)
 
 
@@ -221,9 +220,8 @@ class _Runner:
             return await self._run_job(client, *self._acquiring.result())
 
     def pass_on_interrupt(self) -> None:
-        """End by SIGINT if the command did. A shell script goes on after a plain exit code."""
-        job = self._job
-        if job is None or job.exit_signal == signal.SIGINT:
+        """End by SIGINT unless the command handled it. A shell script goes on after a plain exit code."""
+        if self._job.has_unhandled_sigint if self._job else self._early_signal == signal.SIGINT:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
 
