@@ -74,7 +74,31 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
         if ends_ms:
             expires_ms = min(expires_ms, ends_ms)
     yield Renewed(command.allocation_id, expires_ms, ends_ms)
+    if state.rules.replacement_follows_lease and ttl_ms and allocations.get(row, "migrate_ms"):
+        yield from _renew_replacement(state, row)
     return Outcome(DONE, command.allocation_id, 1, command.token)
+
+
+def replacement_expiry_ms(state: State, original: int, deadline_ms: int) -> int:
+    """Return the time one TTL after the end of a migration's original, given by row.
+
+    A holder that is busy moving thus keeps its replacement, and a dead one soon loses it.
+    """
+    ends_ms = deadline_ms
+    if state.rules.replacement_follows_lease:
+        ends_ms = min(ends_ms, state.allocations.get(original, "expires_ms"))
+    return ends_ms + state.allocations.get(original, "lease_ttl_ms")
+
+
+def _renew_replacement(state: State, original: int) -> Iterator[Renewed]:
+    get = state.allocations.get
+    row = state.allocations.row(get(original, "replacement"))
+    if row < 0:
+        return  # It has ended in this log entry.
+    expires_ms = replacement_expiry_ms(state, original, get(original, "migrate_ms"))
+    expires_ms = min(expires_ms, get(row, "ends_ms") or expires_ms)
+    if expires_ms > get(row, "expires_ms"):
+        yield Renewed(get(row, "id"), expires_ms, get(row, "ends_ms"))
 
 
 def _extend_original(

@@ -67,4 +67,5 @@ def _find_renewable(state: State, batch: Batch, selection: slice, renew_slice: s
     valid &= columns["principal"][rows] == batch.origins.map_strings("principal", find, selection)
     valid &= columns["token"][rows] == renew.column("token")[renew_slice]
     valid &= columns["lease_ttl_ms"][rows] > 0
+    valid &= columns["migrate_ms"][rows] == 0  # The slow path renews the replacement too.
     return np.where(valid, rows, -1)

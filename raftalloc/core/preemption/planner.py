@@ -170,7 +170,8 @@ def _plan_option(
     protected = ProtectedStarts(state, option)
 
     def is_ahead(planned_start: PlannedStart) -> bool:
-        return protected.includes(planned_start) and not search_may_pass(state, planned_start)
+        is_protected = protected.includes_capacity(planned_start)
+        return is_protected and not search_may_pass(state, planned_start)
 
     def has_precedence(planned_start: PlannedStart) -> bool:
         other = state.queue.requests[planned_start.event.request_id].queued

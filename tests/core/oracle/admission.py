@@ -68,6 +68,8 @@ def respected_plans(world: World, source: Source) -> list[events.Promised]:
 
 def _binding_part(world: World, source: Source, plan: events.Promised) -> events.Promised:
     """Zero the spare kinds of a plan, unless they are certainly kept from a request."""
+    if plan.awaits_quota and source.priority > world.waiting[plan.request_id].queued.priority:
+        return replace(plan, demand=tuple((kind, 0) for kind, _ in plan.demand), devices=())
     interval_ms = world.queue.ageing_ms or events.QueueSet().ageing_ms
     is_brief = source.duration_ms <= interval_ms * (4 if plan.expires_ms else 1)
     may_be_awaited = any(

@@ -430,6 +430,7 @@ EVENTS: tuple[Event, ...] = (
     events.Promised(
         7, 1_800_000_000_000, 0, False, 1, (("api_quota", 1),), ("",), ("llm",), (),
         spare_kinds=("api_quota",), is_near=True, standby_nodes=("n3",), standby_since_ms=(7,),
+        awaits_quota=True,
     ),
     events.Detached(7, 5, "agent_7", "audit", "n1", is_ending=True),
     throttle_events.RateAdapted(

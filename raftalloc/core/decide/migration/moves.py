@@ -7,7 +7,7 @@ The holder receives a `Migrating` event, moves its work and releases the origina
 has a deadline (0 means none), the original ends then regardless, with reason `MIGRATED`.
 
 The migration is aborted and the original kept if the replacement ends first or its node is lost at
-the deadline. The replacement's lease lasts at least one TTL past the deadline, but not past its end.
+the deadline. Until then, `renewal.replacement_expiry_ms` lets the replacement outlast the original.
 
 A draw must stay with its reservation. It can migrate only when it is *left behind*: the reservation
 has moved to another node or provider, and the replacement follows it there.
@@ -25,6 +25,7 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
+from raftalloc.core.decide.renewal import replacement_expiry_ms
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate
 from raftalloc.core.model.events import (
@@ -284,14 +285,11 @@ def start_migration(
 def _build_replacement(
     state: State, row: int, queued: Queued, placement: Placement, deadline_ms: int
 ) -> Granted:
-    """Build the grant, with a lease that outlasts the migration deadline.
-
-    The holder may not start renewing it before then.
-    """
+    """Build the grant. With a deadline, its holder need not renew it until the original has ended."""
     granted = build_grant(state, queued, placement, member=0, waited_ms=0)
     expires_ms = granted.expires_ms
     if expires_ms:  # It has a lease.
-        expires_ms = max(expires_ms, deadline_ms + queued.lease_ttl_ms)
+        expires_ms = max(expires_ms, replacement_expiry_ms(state, row, deadline_ms))
         expires_ms = min(expires_ms, granted.ends_ms or expires_ms)  # Not past its end, if any.
     replaces = state.allocations.get(row, "id")
     # The replacement inherits two records of the original: `again`, how to queue it again after a

@@ -215,6 +215,8 @@ class Promised:
         is_near: Whether the start is so near that only the agents which it awaits may use `spare_kinds`.
         standby_nodes: Further nodes on which a hold keeps as much as on its first, since other work refills its own.
         standby_since_ms: When each of those was added.
+        awaits_quota: Whether the request waits only for a quota, so that higher priorities may use the capacity.
+            Set from rules version 11.
     """
 
     request_id: int
@@ -234,6 +236,7 @@ class Promised:
     is_near: bool = False
     standby_nodes: tuple[str, ...] = ()
     standby_since_ms: tuple[int, ...] = ()
+    awaits_quota: bool = False
 
     def total(self) -> Vector:
         """Return the demand of all planned members."""

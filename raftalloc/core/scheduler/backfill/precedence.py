@@ -60,6 +60,13 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
     )
 
 
+def yields_capacity(state: State, plan: PlannedStart, priority: int) -> bool:
+    """Return whether a priority may use a plan's capacity, even if the owner is overdue. The plan keeps its quota."""
+    if not plan.event.awaits_quota:
+        return False
+    return priority > state.queue.requests[plan.event.request_id].queued.priority
+
+
 def search_may_pass(state: State, plan: PlannedStart) -> bool:
     """Return whether a search for victims ignores a plan.
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.planned_quota import plans_under
-from raftalloc.core.scheduler.backfill.precedence import may_pass
+from raftalloc.core.scheduler.backfill.precedence import may_pass, yields_capacity
 from raftalloc.core.scheduler.backfill.spare_access import may_use_spare_kinds, without_spare_kinds
 from raftalloc.core.scheduler.order.classes import outranks_wait
 from raftalloc.core.scheduler.order.pairs import QueueRank
@@ -52,7 +52,7 @@ class ProtectedStarts:
         if protected is None:
             plans = list(self._state.planned_starts.on_supplier(node_id))
             plans += [plan for plan in self._extra_starts if node_id in plan.amounts]
-            protected = [plan for plan in plans if self.includes(plan)]
+            protected = [plan for plan in plans if self.includes_capacity(plan)]
             if protected and not self._state.fleet.is_node[self._state.fleet.row(node_id)]:
                 protected = list(map(self._binding_part, protected))
             protected += self._wait_holds_on(node_id)
@@ -96,6 +96,10 @@ class ProtectedStarts:
             and self.includes(plan)
             and not may_pass(state, self._queued, plan)
         ]
+
+    def includes_capacity(self, plan: PlannedStart) -> bool:
+        """Return whether the request must leave this plan its capacity, and not only its quota."""
+        return self.includes(plan) and not yields_capacity(self._state, plan, self._queued.priority)
 
     def includes(self, plan: PlannedStart) -> bool:
         """Return whether the request must respect this plan."""

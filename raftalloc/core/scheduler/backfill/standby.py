@@ -33,7 +33,7 @@ STANDBY_MAX = 2
 def widen_holds(state: State, overtaker: Queued) -> Iterator[Promised]:
     """Add a standby node to each refilled hold that binds a request."""
     for plan in _holds_with_room(state):
-        is_binding = ProtectedStarts(state, overtaker).includes(plan)
+        is_binding = ProtectedStarts(state, overtaker).includes_capacity(plan)
         if is_binding and _lacks_standby(state, plan) and (node_id := _choose_node(state, plan)):
             yield replace(
                 plan.event,

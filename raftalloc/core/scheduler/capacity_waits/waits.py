@@ -36,6 +36,7 @@ from raftalloc.core.placement.reservations import placement_ids
 from raftalloc.core.placement.timeline import release_times
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
 from raftalloc.core.scheduler.backfill.open_ended import has_ignored_end
+from raftalloc.core.scheduler.backfill.precedence import yields_capacity
 from raftalloc.core.scheduler.order.classes import outranks_wait
 from raftalloc.core.state.queue.plans import PlannedStart, kind_of_wait
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -119,7 +120,10 @@ def plans_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart
         plan
         for request_id, plan in work.counted(state.planned_starts.by_id.items(), 3)
         if not plan.kind.yields_to_rank
-        or outranks_wait(state, state.queue.requests[request_id].queued, priority)
+        or (
+            outranks_wait(state, state.queue.requests[request_id].queued, priority)
+            and not yields_capacity(state, plan, priority)
+        )
     ]
 
 

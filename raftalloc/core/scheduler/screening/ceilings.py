@@ -92,6 +92,8 @@ class PlanCeilings:
                 self.binds[line] = True
             elif evictors.may_exist and (on_quota or plan.kind.yields_to_evictors):
                 self.binds[line] &= ~evictors.select(plan)
+            if plan.event.awaits_quota and not on_quota:
+                self.binds[line] &= buckets.priority[slots] <= buckets.priority[owner_slots[line]]
         if on_quota and (cutoff_ms := state.earliest_cutoff_ms(state.now_ms)):
             shortest_ms = shortest_runs_ms(state, slots, cutoff_ms - state.now_ms)
         self.reaches: Mask = self.binds & (shortest_ms > before_start_ms[:, None])
