@@ -15,11 +15,10 @@ from raftalloc.core.encoding.layout import Layout, pack
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.throttling.throttle import Circuit, LimitSpec
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
+from raftalloc.core.state.throttle.buckets import Bucket, Limit
 from raftalloc.core.state.throttle.limits import (
-    Bucket,
     CallCounts,
     Health,
-    Limit,
     Provider,
     Tally,
     Throttle,

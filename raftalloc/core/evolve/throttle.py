@@ -20,8 +20,8 @@ from raftalloc.core.model.throttling.throttle import (
 )
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.copies import Change
-from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
+from raftalloc.core.state.throttle.buckets import Limit
+from raftalloc.core.state.throttle.limits import Provider, join_subject
 from raftalloc.core.throttle import fallback, pace, tallies
 from raftalloc.core.throttle.buckets import (
     current_limit,
@@ -31,6 +31,7 @@ from raftalloc.core.throttle.buckets import (
     settle_hold,
 )
 from raftalloc.core.throttle.callers import ALLOCATION_RANK
+from raftalloc.core.throttle.copies import reconfigure_copies
 from raftalloc.core.throttle.grants import MINUTE_MS
 from raftalloc.core.throttle.timers import SWEEP_MS
 
@@ -98,8 +99,7 @@ def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) ->
     _store(state, provider, reconfigure(provider, limit, spec)._replace(sweep_ms=0))
     provider.index_spec(provider.limits[scope])
     if scope in provider.copies:
-        provider.copies[scope].add_change(Change(state.now_ms, spec))
-        state.throttle.changed_limits[provider.name, scope] = None
+        reconfigure_copies(state, provider, scope, spec)
 
 
 def _apply_holder_record(state: State, provider: Provider, event: events.RateDrawn) -> None:

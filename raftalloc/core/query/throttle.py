@@ -20,7 +20,8 @@ from raftalloc.core.model.throttling.throttle import (
     describe_limit,
 )
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import HEALTHY, Health, Limit, Provider
+from raftalloc.core.state.throttle.buckets import Limit
+from raftalloc.core.state.throttle.limits import HEALTHY, Health, Provider
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.agent_buckets import find_full_limits
 from raftalloc.core.throttle.billing import FundedCalls

@@ -25,15 +25,13 @@ of the dimension `SLOTS`, in which each running call is held.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
-from raftalloc.core import work
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttling.throttle import (
     ALLOCATION_PREFIX,
+    COPY_PREFIXES,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
-    RATES_MAX,
     REQUESTS,
     SLOTS,
     SLOWED_PREFIXES,
@@ -41,18 +39,16 @@ from raftalloc.core.model.throttling.throttle import (
     Circuit,
     LimitSpec,
     add_costs,
+    configured_scope,
     cost_dimension,
     subtract_costs,
 )
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.copies import Change
-from raftalloc.core.state.throttle.limits import MILLI, Bucket, Limit, Provider
+from raftalloc.core.state.throttle.buckets import MILLI, RETIRED_MAX, Bucket, Limit
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
-
-_RETIRED_MAX: Final = 2 * RATES_MAX
-"""Retired buckets per limit. The oldest are dropped first."""
 
 
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
@@ -80,15 +76,18 @@ def stored_limit(provider: Provider, scope: str) -> Limit:
     limit = provider.limits[scope]
     if scope in provider.configured:
         return limit
-    return apply_changes(provider, limit, provider.missed_changes(scope))
+    return with_changes(provider, limit)
 
 
-def apply_changes(provider: Provider, copy: Limit, changes: Iterable[Change]) -> Limit:
-    """Return a copy as if it had been reconfigured at the time of each change."""
-    for at_ms, spec in changes:
-        work.spend(20)
-        copy = reconfigure(provider, _refill_configured(provider, copy, at_ms), spec)
-    return copy
+def with_changes(provider: Provider, limit: Limit) -> Limit:
+    """Apply the changes of configuration that the record of a copy has missed."""
+    if not limit.scope.startswith(COPY_PREFIXES):
+        return limit
+    copies = provider.copies[configured_scope(limit.scope)]
+    if not copies.is_outdated(limit.scope):
+        return limit
+    limit = copies.read(limit)
+    return _refill_configured(provider, limit, copies.repeated_ms) if copies.repeated_ms else limit
 
 
 def _refill_configured(provider: Provider, limit: Limit, now_ms: int) -> Limit:
@@ -176,7 +175,7 @@ def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
         bucket.charge(limit.held_in(bucket)) if bucket in limit.buckets else bucket
         for bucket in removed
     )
-    return limit._replace(buckets=tuple(buckets), retired=retired[-_RETIRED_MAX:])
+    return limit._replace(buckets=tuple(buckets), retired=retired[-RETIRED_MAX:])
 
 
 def occupied(record: RateDrawn | None) -> Vector:

@@ -32,7 +32,8 @@ from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.quota.spending import find_tariffs
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Limit, Provider
+from raftalloc.core.state.throttle.buckets import Limit
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import agent_buckets
 from raftalloc.core.throttle.buckets import current_limit, max_cost
 from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate

@@ -41,7 +41,7 @@ from raftalloc.core.model.throttling.throttle import (
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Bucket, Limit
+from raftalloc.core.state.throttle.buckets import Bucket, Limit
 from raftalloc.core.state.throttle.sleepers import awaited_scope, earmarked_scopes
 from raftalloc.core.throttle.buckets import is_pace
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route

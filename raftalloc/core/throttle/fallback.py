@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 
 from raftalloc.core.model.throttling.throttle import LimitSpec, Rate
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
-from raftalloc.core.state.throttle.limits import MILLI, Limit, join_subject
+from raftalloc.core.state.throttle.buckets import MILLI, Limit
+from raftalloc.core.state.throttle.limits import join_subject
 
 
 class SetAside(NamedTuple):

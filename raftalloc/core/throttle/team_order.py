@@ -22,7 +22,8 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttling.throttle import REQUESTS, SLOTS, cost_dimension
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Limit, Provider
+from raftalloc.core.state.throttle.buckets import Limit
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.state.throttle.sleepers import earmarked_scopes
 from raftalloc.core.state.throttle.teams import Key, Path, Team, TeamTree, department_name
 from raftalloc.core.throttle.callers import Route

@@ -51,7 +51,8 @@ from raftalloc.core.model.throttling.throttle_events import (
     amended,
 )
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Limit, Provider
+from raftalloc.core.state.throttle.buckets import Limit
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.state.throttle.teams import slots_of
 from raftalloc.core.throttle import billing, fallback, health, reports
 from raftalloc.core.throttle.buckets import earliest_ms, renew_hold

@@ -9,7 +9,7 @@ from raftalloc.api.v1 import throttle_pb2 as pb
 from raftalloc.core.model.rejections import NUMBER_MAX
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.query.throttle import describe, limit_statuses
-from raftalloc.core.state.throttle.limits import MILLI
+from raftalloc.core.state.throttle.buckets import MILLI
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.buckets import max_cost, refill_ms, stored_limit
 from raftalloc.core.throttle.grants import MINUTE_MS
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from raftalloc.core.model.throttling.throttle_events import RateDrawn
     from raftalloc.core.query.throttle import LimitStatus
     from raftalloc.core.state.root import State
-    from raftalloc.core.state.throttle.limits import Health, Limit
+    from raftalloc.core.state.throttle.buckets import Limit
+    from raftalloc.core.state.throttle.limits import Health
 
 REPORT_MS_MAX: Final = 4_000
 REPORTS_PER_REFILL: Final = 4

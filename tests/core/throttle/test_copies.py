@@ -1,4 +1,4 @@
-"""Copies that are changed lazily and read through an index, against visiting them all."""
+"""Copies that are changed and read in columns, against visiting them all."""
 
 from random import Random  # noqa: TID251 - seeded
 from unittest import mock
@@ -7,11 +7,13 @@ import pytest
 
 from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.codec.snapshot_writer import SnapshotWriter
-from raftalloc.core.model.commands import Tick
-from raftalloc.core.throttle import buckets, copies
+from raftalloc.core.evolve import throttle as evolve_throttle
+from raftalloc.core.model.records import DONE
+from raftalloc.core.model.throttling.throttle import SLOTS
+from raftalloc.core.throttle import buckets
 from raftalloc.service.fsm.snapshotter import Pacing, Snapshotter
-from tests.core.support.harness import HOUR, MINUTE, SECOND
-from tests.core.throttle.harness import NAME, ThrottleHarness, caller, rate
+from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND
+from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost, rate
 
 EACH = "each_agent:root"
 
@@ -37,16 +39,63 @@ def random_step(harness, rng):
         harness.acquire(tokens=rng.randint(1, 50), who=who, hold_ms=rng.choice([0, MINUTE]))
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_lazy_changes_give_the_same_events_and_snapshot(seed, monkeypatch):
-    def run(replays):
-        monkeypatch.setattr(copies, "REPLAYS_PER_ENTRY", replays)
-        harness, rng = ThrottleHarness(), Random(seed)
-        for _ in range(200):
-            random_step(harness, rng)
-        return harness.history, encode_state(harness.state)
+def random_change(harness, rng, *, repeats):
+    periods = rng.choice([[MINUTE, HOUR], range(DAY, DAY + 99)])
+    keys = {(rng.choice(["requests", "tokens"]), rng.choice(periods)) for _ in range(3)}
+    amounts = rng.choice([[50, 200], [60, 10**12]])
+    rates = [rate(rng.choice(amounts), period, dimension=name) for name, period in sorted(keys)]
+    settings = {}
+    if rng.random() < 0.3:
+        settings = {"fallback_percent": 20, "fallback_clients": 2}
+    elif rng.random() < 0.3:
+        rates.insert(0, rate(rng.randint(1, 3), dimension=SLOTS))
+    for _ in range(repeats):
+        assert harness.set(*rates, scope=EACH, **settings).status == DONE
+        harness.advance(rng.choice([0, SECOND, 20 * SECOND]))
 
-    assert run(0) == run(10**9)
+
+def change_every_copy(state, provider, scope, spec):
+    for each in list(provider.copies[scope]):
+        limit = buckets.current_limit(state, provider, each, state.now_ms)
+        provider.put_limit(buckets.reconfigure(provider, limit, spec))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_changes_in_columns_equal_changing_every_copy(seed, monkeypatch):
+    def run():
+        harness, rng = ThrottleHarness(), Random(seed)
+        holders = [Holder(harness) for _ in range(3)]
+        snapshots = []
+        for _ in range(150):
+            choice = rng.random()
+            if choice < 0.3:
+                random_change(harness, rng, repeats=rng.choice([1, 1, 3]))
+                snapshots.append(encode_state(harness.state))
+            elif choice < 0.4:
+                draw = rng.choice(holders).command(want=cost(2, tokens=9), fallback=True)
+                harness.submit(draw)
+            else:
+                random_step(harness, rng)
+        return harness.history, snapshots
+
+    in_columns = run()
+    monkeypatch.setattr(evolve_throttle, "reconfigure_copies", change_every_copy)
+    assert in_columns == run()
+
+
+@pytest.mark.parametrize(
+    "other", [rate(10, HOUR), rate(20, HOUR), rate(5, MINUTE), rate(9, HOUR, dimension="tokens")]
+)
+def test_cost_of_a_snapshot_does_not_grow_with_the_changes(other):
+    def count_refills(rounds):
+        harness = crowd(30)
+        for limit in [other, rate(10, HOUR)] * rounds:
+            harness.set(limit, scope=EACH)
+        with mock.patch.object(buckets, "_carry_over", wraps=buckets._carry_over) as refill:
+            encode_state(harness.state)
+        return refill.call_count
+
+    assert count_refills(20) == count_refills(1)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -101,8 +150,7 @@ def test_snapshot_is_unaffected_while_later_entries_update_the_copies():
     harness.set(rate(20, HOUR), scope=EACH)
     expected = encode_state(harness.state)
     writer = SnapshotWriter(harness.state)
-    for _ in range(5):
-        harness.submit(Tick())
-    assert not harness.state.throttle.changed_limits
+    harness.acquire(who=caller("agent3"))
+    harness.set(rate(5, MINUTE), scope=EACH)
     list(writer)
     assert b"".join(writer.chunks) == expected

@@ -18,14 +18,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttling.throttle import (
     CLOSED,
     COPY_PREFIXES,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
-    REQUESTS,
-    SLOTS,
     WHOLE_PROVIDER,
     Circuit,
     LimitSpec,
@@ -35,126 +32,15 @@ from raftalloc.core.model.throttling.throttle_events import RateDrawn
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations.table import earlier_deadline
 from raftalloc.core.state.deadlines import RateTimerType
+from raftalloc.core.state.throttle.buckets import Limit
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.compaction import compacted
-from raftalloc.core.state.throttle.copies import Change, Copies, Measure
+from raftalloc.core.state.throttle.copies import Copies
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import Trees
 
-MILLI: Final = 1_000
-_MEASURE_MAX: Final = 2**63 - 1
 STALE_TIMERS_MIN: Final = 4_096
 """The fewest timers that are pushed between two rebuilds of the heap."""
-
-
-class Bucket(NamedTuple):
-    """A token bucket in exact integer arithmetic.
-
-    `rate` is in thousandths of a token per period. `level` is in units of 1/`scale` token, so it
-    gains exactly `rate` per millisecond. Held tokens are part of the level until they are charged.
-    For example, 60 tokens a minute give a `rate` of 60,000 and a `scale` of 60,000,000, so the level
-    gains one token in 1,000 ms.
-    """
-
-    dimension: str
-    period_ms: int
-    rate: int
-    burst: int
-    level: int = 0
-
-    @property
-    def scale(self) -> int:
-        """The level that equals one token."""
-        return self.period_ms * MILLI
-
-    @property
-    def tokens(self) -> int:
-        """The whole tokens in the bucket, which are negative while it is in debt."""
-        return self.level // (self.period_ms * MILLI)
-
-    @property
-    def is_full(self) -> bool:
-        return self.tokens >= self.burst
-
-    def with_level(self, level: int) -> Bucket:
-        """Return a copy at `level`, capped at the burst."""
-        dimension, period_ms, rate, burst, _ = self
-        return Bucket(dimension, period_ms, rate, burst, min(level, burst * period_ms * MILLI))
-
-    def with_tokens(self, tokens: int) -> Bucket:
-        return self.with_level(tokens * self.scale)
-
-    def charge(self, tokens: int) -> Bucket:
-        """Subtract tokens, or refund a negative number.
-
-        The debt is capped at the burst or one period's refill, whichever is larger, so that one absurd
-        report cannot block forever.
-        """
-        _, period_ms, rate, burst, level = self
-        scale = period_ms * MILLI
-        rest = level - tokens * scale
-        if rest < 0:
-            debt_max = max(burst, rate // MILLI) * scale
-            lowest = min(level, -debt_max)  # A debt that is already larger is not forgiven.
-            rest = max(rest, lowest)
-        return self.with_level(rest)
-
-    def wait_ms(self, tokens: int) -> int:
-        """Return the time to refill to `tokens`, ignoring the burst."""
-        missing = tokens * self.scale - self.level
-        return max(0, -(-missing // max(self.rate, 1)))  # Round up.
-
-
-class Limit(NamedTuple):
-    """The state of one scope as of `updated_ms`.
-
-    Attributes:
-        spec: The configuration. It has no rates if the limit is deleted or derived.
-        retired: Buckets removed from the configuration, kept until full in case they return.
-        held: The sum of the holds on this scope, less their prepaid parts, and of the slots in use.
-        leases: (lessee, end time) for each fallback share in use.
-        leased_spec: The configuration under which those shares were issued.
-        sweep_ms: When to check whether a deleted, derived or copied limit can be removed.
-        prepaid: The sum of the prepaid parts, which may yet be refunded.
-    """
-
-    scope: str
-    spec: LimitSpec = NO_LIMIT_SPEC
-    updated_ms: int = 0
-    buckets: tuple[Bucket, ...] = ()
-    retired: tuple[Bucket, ...] = ()
-    held: Vector = ()
-    leases: tuple[tuple[str, int], ...] = ()
-    leased_spec: LimitSpec = NO_LIMIT_SPEC
-    sweep_ms: int = 0
-    prepaid: Vector = ()
-
-    @property
-    def is_configured(self) -> bool:
-        """Whether an operator set this limit. Any other is removed once its buckets are full."""
-        return bool(self.spec.rates) and not self.scope.startswith(COPY_PREFIXES)
-
-    def held_in(self, bucket: Bucket) -> int:
-        """Return the tokens of one of this limit's buckets that are held."""
-        held = dict(self.held)
-        # A concurrency bucket also counts granted requests, which may be running already.
-        granted = held.get(REQUESTS, 0) if bucket.dimension == SLOTS else 0
-        return held.get(bucket.dimension, 0) + granted
-
-    def measure_use(self) -> dict[Measure, int]:
-        """Return numbers that rank the copies of a limit by use, and that do not change as they refill.
-
-        A bucket has its level less its holds left, and the level stops at the burst. So the copy with the least
-        left either is the last to refill what it has spent and holds, or holds the most.
-        """
-        use = {}
-        for bucket in (*self.buckets, *self.retired):
-            held = self.held_in(bucket)
-            missing = (bucket.burst + held) * bucket.scale - bucket.level
-            refilled_us = self.updated_ms * MILLI + missing * MILLI // bucket.rate
-            use[bucket.dimension, bucket.period_ms, "refilled"] = min(refilled_us, _MEASURE_MAX)
-            use[bucket.dimension, bucket.period_ms, "held"] = min(held, _MEASURE_MAX)
-        return use
 
 
 class CallCounts(NamedTuple):
@@ -347,8 +233,8 @@ class Provider:
         if scope.startswith(COPY_PREFIXES):
             original = configured_scope(scope)
             if original not in self.copies:
-                self.copies[original] = Copies()
-            self.copies[original].put(scope, limit.measure_use())
+                self.copies[original] = Copies(limit.spec)
+            self.copies[original].put(limit)
 
     def remove_limit(self, scope: str) -> None:
         del self.limits[scope]
@@ -356,14 +242,8 @@ class Provider:
             original = configured_scope(scope)
             copies = self.copies[original]
             copies.discard(scope)
-            copies.generations[-1].release_memory()
             if not copies:
                 del self.copies[original]
-
-    def missed_changes(self, scope: str) -> list[Change]:
-        """Return the changes that the stored record of a copy does not reflect yet."""
-        copies = self.copies.get(configured_scope(scope))
-        return [] if copies is None else copies.missed_changes(scope)
 
     def index_spec(self, limit: Limit) -> None:
         """Update `configured` and `separate_accounts` for a limit that was configured, deleted or loaded."""
@@ -415,8 +295,6 @@ class Throttle:
         self.providers: dict[str, Provider] = {}
         # Derived: the number of configured limits.
         self.limit_count = 0
-        # Derived: the provider and scope of each limit whose copies may have missed a change.
-        self.changed_limits: dict[tuple[str, str], None] = {}
         self.budget_queues = BudgetQueues()
         # A separate heap, so that a backlog of holds never delays an allocation's timers.
         self.deadlines = deadlines.Deadlines(self._deadline_ms)
