@@ -219,7 +219,8 @@ class AllocationMixin(ManagerBase):
         """Resume an agent's live allocations, as after a restart, or with `keep_alive=False` list them.
 
         A resumed lease is renewed until its release, even if its agent dies or the handle is
-        dropped. Dropping such a handle logs a warning.
+        dropped. Dropping such a handle logs a warning. Renewal begins after at least two seconds,
+        or a third of a lease under six seconds, so a script that ends sooner renews nothing.
 
         Args:
             agent_id: The agent that holds the allocations.

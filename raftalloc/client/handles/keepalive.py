@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
@@ -47,6 +48,7 @@ class KeepAlive:
         on_loss: Callable[[RaftallocError, float], None],
         on_unconfirmed: Callable[[], None] = lambda: None,
         leased_at: float | None = None,
+        not_before: float = -math.inf,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
@@ -54,6 +56,7 @@ class KeepAlive:
         `on_loss` is called once if the lease is lost, with the loop time until which it was confirmed.
         `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         `leased_at` is the loop time at which the lease began, and defaults to now.
+        `not_before` is the earliest loop time for the first renewal.
         """
         if not allocation.lease_ttl_ms or allocation.id in self._renewals:
             return
@@ -66,8 +69,8 @@ class KeepAlive:
             self._renewals[allocation.id] = task
             task.add_done_callback(lambda _: self._renewals.pop(allocation.id, None))
 
-        interval_s = renewal_interval(allocation.lease_ttl_ms / 1000)
-        self._renewals[allocation.id] = loop.call_at(granted_at + interval_s, start_task)
+        due_at = granted_at + renewal_interval(allocation.lease_ttl_ms / 1000)
+        self._renewals[allocation.id] = loop.call_at(max(due_at, not_before), start_task)
 
     def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""

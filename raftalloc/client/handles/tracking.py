@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -105,6 +106,8 @@ class AllocationTracker:
         """By allocation ID, because each lease of a migration is renewed separately."""
         self._replacement_leased_at = 0.0
         """A replacement's lease lasts at least a TTL from this loop time."""
+        self.renews_from = -math.inf
+        """No renewal is sent before this loop time, even for a replacement."""
 
     @property
     def unconfirmed(self) -> RaftallocError | None:
@@ -158,6 +161,7 @@ class AllocationTracker:
             on_unconfirmed=lambda: self._on_unconfirmed(allocation_id),
             on_loss=partial(self._on_renewal_failure, allocation_id),
             leased_at=leased_at,
+            not_before=self.renews_from,
         )
 
     def report_if_ended(self) -> None:

@@ -83,8 +83,8 @@ def advance_wall_clock(monkeypatch, seconds):
     monkeypatch.setattr(late_grants, "time", clock)
 
 
-@pytest.mark.parametrize("age_s", [1300, 3599, 7200])
-def test_resumed_lease_is_renewed_at_once_if_that_is_due(on_site, monkeypatch, age_s):
+@pytest.mark.parametrize("age_s", [3596, 7200])
+def test_resumed_lease_that_is_nearly_over_is_renewed_soon(on_site, monkeypatch, age_s):
     async def scenario(site):
         await leave_a_lease(site)
         advance_wall_clock(monkeypatch, age_s)
@@ -104,6 +104,27 @@ def test_wrong_clock_gives_a_lease_a_bounded_age(monkeypatch, skew_s, age_s):
     assert late_grants.estimate_lease_start(lease) == pytest.approx(100 - age_s)
 
 
+@pytest.mark.parametrize(
+    ("ttl_s", "left_s", "renewal_s", "warning_s"),
+    [
+        (30, 29, 9, 29),
+        (30, 12, 6, 12),
+        (30, 4, 2, 10),
+        (30, -3600, 2, 10),
+        (30, 3600, 9, 30),
+        (6, -3600, 2, 4),
+        (3, 2.5, 1, 2.5),
+    ],
+)
+def test_resumed_lease_is_first_renewed_after_half_of_its_remainder(
+    monkeypatch, ttl_s, left_s, renewal_s, warning_s
+):
+    lease = types_pb2.Allocation(lease_ttl_ms=1000 * ttl_s, expires_ms=round(1000 * left_s))
+    monkeypatch.setattr(late_grants, "time", Mock(time_ns=lambda: 0))
+    monkeypatch.setattr(late_grants, "loop_time", lambda: 0)
+    assert late_grants.plan_resumption(lease) == (warning_s - ttl_s, renewal_s)
+
+
 def test_resumed_lease_is_unconfirmed_until_its_overdue_renewal(on_site, monkeypatch):
     async def scenario(site):
         await leave_a_lease(site)
@@ -119,6 +140,7 @@ def test_resumed_lease_is_unconfirmed_until_its_overdue_renewal(on_site, monkeyp
         monkeypatch.setattr(allocator, "renew_in_background", renew_after_the_outage)
         advance_wall_clock(monkeypatch, 3600)
         monkeypatch.setattr(late_grants, "ESTIMATED_REMAINDER_MIN", 0)
+        monkeypatch.setattr(late_grants, "RESUME_DELAY_S_MIN", 0)
         (handle,) = await process.allocations_of(POD, keep_alive=True)
         assert (await handle.wait_lost()).code == "LEASE_UNCONFIRMED"
         recovered.set()
