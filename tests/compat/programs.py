@@ -11,6 +11,8 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from io import StringIO
+from pathlib import Path
+from unittest import mock
 
 import raftalloc
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager
@@ -72,6 +74,67 @@ def acquire_retry_after_death(manager):
     first = manager.run(manager.client.allocator.allocate(request.to_message()))
     with manager.acquire(request) as allocation:
         return allocation.id == first.granted.allocations[0].id
+
+
+def leave_default_lease(manager):
+    """Return a grant that nobody renews, as if its agent had been killed."""
+    request = ResourceRequest(agent_id=AGENT, resources={"cpu": 1}, lease_ttl=30)
+    manager.run(manager.client.allocator.allocate(request.to_message()))
+    return manager.allocations_of(AGENT, keep_alive=False)[0]
+
+
+def status_script(manager):
+    with leave_default_lease(manager) as before:
+        for pause in (10, 12):
+            time.sleep(pause)
+            with SyncResourceManager() as script:
+                script.allocations_of(AGENT)
+                time.sleep(0.5)
+        (after,) = manager.allocations_of(AGENT, keep_alive=False)
+    return "unchanged" if after.expires_at == before.expires_at else "renewed"
+
+
+def resume_late(manager):
+    leave_default_lease(manager)
+    time.sleep(26)
+    with manager.allocations_of(AGENT)[0]:
+        time.sleep(5)
+        return held(manager)
+
+
+def hold_short_lease(manager):
+    """Hold a grant from creating the file `holding` until the file `done` exists."""
+    time.sleep(5)  # As in an agent that has been connected for a while.
+    with manager.acquire(**CORE, lease_ttl=10) as allocation:
+        Path("holding").touch()
+        while not Path("done").exists():
+            time.sleep(0.1)
+        return "held" if held(manager) else allocation.lost.code
+
+
+def refusing_client():
+    return mock.Mock(**{"fleet.list_all_nodes.side_effect": LookupError})
+
+
+async def client_patched(manager):
+    fake = mock.PropertyMock(return_value=refusing_client())
+    async with ResourceManager() as other:
+        with mock.patch.object(ResourceManager, "client", fake):
+            return len(await other.list_nodes())
+
+
+def client_patched_blocking(manager):
+    fake = mock.PropertyMock(return_value=refusing_client())
+    with mock.patch.object(ResourceManager, "client", fake):
+        return len(manager.list_nodes())
+
+
+async def client_overridden(manager):
+    class Offline(ResourceManager):
+        client = refusing_client()
+
+    async with Offline() as other:
+        return len(await other.list_nodes())
 
 
 def held_in_block(manager, handle):

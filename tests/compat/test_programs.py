@@ -3,19 +3,24 @@
 The runs on those releases are heavy tests, so the campaign makes them. Each prints the differences that it confirms.
 """
 
+import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
-from raftalloc import SyncResourceManager, __version__
+from raftalloc import ResourceManager, SyncResourceManager, __version__
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.config import load_config
 from tests.marks import WITHOUT_NUMBA, heavy_after_first, release_source
+from tests.server.support.lossy_proxy import LossyProxy
 from tools.support import releases
+from tools.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -36,6 +41,9 @@ FORMS = {
     "acquire_until_close": HELD_THEN_RELEASED,
     "acquire_cancel_on_loss": "AllocationLost",
     "acquire_on_notice": True,
+    "client_patched": "LookupError",
+    "client_patched_blocking": "LookupError",
+    "client_overridden": "LookupError",
     "requires_function": HELD_THEN_RELEASED,
     "requires_coroutine": HELD_THEN_RELEASED,
     "requires_context_manager": HELD_THEN_RELEASED,
@@ -52,6 +60,8 @@ FORMS = {
 }
 HEAVY_FORMS = {
     "acquire_retry_after_death": False,
+    "status_script": "unchanged",
+    "resume_late": 1,
     "requires_long_future": "in turn",
     "requires_future_without_wait": "Rejected",
     "requires_dask": [0, 1, 4, 9],
@@ -75,7 +85,20 @@ ALLOCATORS = {
 _TAKEOVER = {
     "acquire_retry_after_death": (True, "a retry shared the earlier caller's fencing token")
 }
-DIFFERENCES = {"0.9.0": _TAKEOVER, "0.10.0": {}}
+_IGNORED_CLIENT = (1, "the methods ignored the program's own `client`")
+DIFFERENCES = {
+    "0.9.0": {
+        **_TAKEOVER,
+        "resume_late": (0, "a resumed lease was first renewed after the usual interval"),
+    },
+    "0.10.0": {
+        "status_script": ("renewed", "listing renewed a lease at once if that was due"),
+        "client_patched": _IGNORED_CLIENT,
+        "client_patched_blocking": _IGNORED_CLIENT,
+        "client_overridden": _IGNORED_CLIENT,
+        "hold_short_lease": ("LEASE_EXPIRED", "the client waited 12 seconds for a hung replica"),
+    },
+}
 """By release and program, the result in that release and its reason."""
 
 
@@ -88,6 +111,7 @@ class User:
     home: Path
     directory: Path
     endpoints: str = ""
+    variables: dict[str, str] = field(default_factory=dict)
 
     def python(self, *arguments):
         environment = {
@@ -95,6 +119,7 @@ class User:
             "PYTHONPATH": f"{self.source}{os.pathsep}{WITHOUT_NUMBA}",
             "XDG_CONFIG_HOME": str(self.home),
             "RAFTALLOC_ENDPOINTS": self.endpoints,
+            **self.variables,
         }
         self.directory.mkdir(exist_ok=True)
         return subprocess.check_output(
@@ -190,3 +215,84 @@ def test_ways_to_find_the_allocator(owner, config, compare, tmp_path):
         "used embedded data": elsewhere("used").allocator(),
     }
     compare(results, ALLOCATORS)
+
+
+def create_cluster_with_token_ports(directory, ports):
+    path = Path(LocalCluster.create(directory, any_ports=True).config.path)
+    text = path.read_text()
+    for number, port in enumerate(ports, 1):
+        header = f"[replicas.n{number}]\n"
+        text = text.replace(header, f'{header}token_grpc = "127.0.0.1:{port}"\n')
+    path.write_text(text)
+    return LocalCluster.from_config(directory, path)
+
+
+class Outage:
+    """Stops replicas behind proxies that close their ports. Unlike a restart, this takes a known time."""
+
+    def __init__(self, cluster, ports):
+        self._cluster = cluster
+        self._ports = dict(zip(cluster.replica_ids, ports, strict=True))
+        self._proxies = {}
+        self.endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
+
+    async def begin(self):
+        for replica_id in self._cluster.replica_ids:
+            self._cluster.signal(replica_id, signal.SIGSTOP)
+        while self._proxies:
+            await self._proxies.popitem()[1].close()
+
+    async def end(self, *replica_ids):
+        for replica_id in replica_ids:
+            self._cluster.signal(replica_id, signal.SIGCONT)
+            port = self._cluster.config.replica(replica_id).token_grpc.port
+            proxy = self._proxies[replica_id] = LossyProxy(None, port)
+            proxy.losses = None
+            await proxy.start(self._ports[replica_id])
+
+
+async def hang_after_restart(cluster, outage):
+    """All replicas go away. One returns, accepts connections for a while and hangs. Then the others return."""
+    first, *others = cluster.replica_ids
+    await asyncio.sleep(3)  # The first renewal is almost due.
+    await outage.begin()
+    await asyncio.sleep(4)
+    await outage.end(first)
+    await asyncio.sleep(2.5)
+    cluster.signal(first, signal.SIGSTOP)
+    await outage.end(*others)
+    await asyncio.sleep(15)
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(300)
+def test_replica_that_hangs_after_a_restart(owner, compare, tmp_path, run, free_ports):
+    user = replace(owner, home=tmp_path / "home", directory=tmp_path / "project")
+    cluster = create_cluster_with_token_ports(tmp_path / "local", free_ports(3))
+    outage = Outage(cluster, free_ports(3))
+
+    async def scenario():
+        cluster.start()
+        await cluster.wait_leader()
+        await outage.end(*cluster.replica_ids)
+        async with ResourceManager(config_path=cluster.config.path) as admin:
+            await admin.register_node("box", {"cpu": 1})
+            await admin.bind_role("crawler", "agent")
+            token = await admin.issue_token("crawler")
+        variables = {"RAFTALLOC_TOKEN": token.secret, "RAFTALLOC_TLS_CA": cluster.tls.ca}
+        program = replace(user, endpoints=outage.endpoints, variables=variables)
+        holder = asyncio.create_task(asyncio.to_thread(program.run, "hold_short_lease"))
+        try:
+            await until(lambda: (user.directory / "holding").exists() or holder.done())
+            await hang_after_restart(cluster, outage)
+        finally:
+            (user.directory / "done").touch()
+            await asyncio.wait([holder])
+            await outage.begin()
+        return holder.result()
+
+    try:
+        (result,) = run(scenario())
+    finally:
+        run(cluster.stop(seconds=0))
+    compare({"hold_short_lease": result}, {"hold_short_lease": "held"})

@@ -84,6 +84,7 @@ class Router:
         self._stays_until = float("-inf")
         self._surges: dict[str, Surge] = {}
         self._patience_ends: dict[object, float] = {}
+        self._renewed_ttls_s: dict[object, float] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
         """Stop whatever could open another transport."""
@@ -129,10 +130,12 @@ class Router:
         """
         renewal = object()
         self._patience_ends[renewal] = self._now() + RENEWAL_PATIENCE * ttl_s
+        self._renewed_ttls_s[renewal] = ttl_s
         try:
             yield
         finally:
             del self._patience_ends[renewal]
+            del self._renewed_ttls_s[renewal]
 
     def pick(self) -> str:
         """Return the leader or else the current endpoint, avoiding recent failures."""
@@ -214,11 +217,15 @@ class Router:
         is_in_surge = any(not surge.is_over for surge in self._surges.values())
         if is_in_surge or self.outages.duration_s < RESTART_S_MIN:
             return
-        self._surges = {address: Surge(self._now, partial(self._is_connected, address))}
+        is_connected = partial(self._is_connected, address)
+        self._surges = {address: Surge(self._now, is_connected, self._shortest_lease_s)}
         self._avoid_until.pop(address, None)
         if address in self._endpoints:
             self._next = self._endpoints.index(address)
         self.stay(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
+
+    def _shortest_lease_s(self) -> float:
+        return min(self._renewed_ttls_s.values(), default=math.inf)
 
     def surge_at(self, address: str) -> Surge | None:
         """Return the surge at the replica that the client keeps to after a restart."""

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 
 SURGE_S: Final = 12.0
 """How long a replica may be slow after its port has reopened."""
+LEASE_SHARE: Final = 0.4
+"""The part of a lease period for which its holder keeps to the replica. The other replicas may be serving,
+and then the lease runs out after two thirds."""
 HANDSHAKE_SHARE: Final = 0.55
 """The part of its timeout for which a call waits for the handshake. In case the replica hangs, this leaves
 the renewal of a default lease over four seconds for another."""
@@ -28,11 +31,22 @@ ELECTION_S_MAX: Final = 5.0
 class Surge:
     """The first seconds after a replica's port has reopened."""
 
-    def __init__(self, now: Callable[[], float], is_connected: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        now: Callable[[], float],
+        is_connected: Callable[[], bool],
+        shortest_lease_s: Callable[[], float],
+    ) -> None:
+        """`shortest_lease_s` returns the shortest period of a lease that is being renewed."""
         self._now = now
         self._is_connected = is_connected
-        self._ends_at = now() + SURGE_S
+        self._shortest_lease_s = shortest_lease_s
+        self._started_at = now()
         self.has_response = False
+
+    @property
+    def _ends_at(self) -> float:
+        return self._started_at + min(SURGE_S, LEASE_SHARE * self._shortest_lease_s())
 
     @property
     def is_over(self) -> bool:
@@ -42,7 +56,7 @@ class Surge:
         """Return how much longer to wait for the first response, or 0."""
         if self.has_response or self.is_over:
             return 0
-        # A stopped or hung process completes no handshake, so a connected replica is only busy.
+        # A stopped or hung process completes no handshake, so a connected replica is probably busy.
         ends_at = self._ends_at if self._is_connected() else min(self._ends_at, handshake_by)
         left_s = ends_at - self._now()
         return left_s if left_s >= WAIT_S_MIN else 0

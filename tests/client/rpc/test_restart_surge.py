@@ -51,11 +51,14 @@ class Restart:
             raise self.error
         return response_type(), {LEADER: LAST}
 
-    def renew(self):
-        """Renew a default lease in the background, and return the seconds that this took."""
+    def renew(self, ttl_s=30):
+        """Renew a lease in the background, and return the seconds that this took."""
         started_at = self.loop.time()
         request = RenewRequest(idempotency={"key": "needs no session"})
-        self.loop.run(self.caller.write("Renew", request, RenewResponse, timeout=30, delay=0.01))
+        with self.router.renewing(ttl_s):
+            self.loop.run(
+                self.caller.write("Renew", request, RenewResponse, timeout=ttl_s, delay=0.01)
+            )
         return self.loop.time() - started_at
 
 
@@ -75,6 +78,12 @@ def test_client_keeps_to_a_connected_replica_after_a_long_outage(outage_s):
 
 def test_client_leaves_a_connected_replica_that_stays_silent():
     assert Restart(TIMED_OUT, shakes_hands=True).renew() < RESTART_S_MIN + SURGE_S + 1
+
+
+@pytest.mark.parametrize("error", [TIMED_OUT, NoLeader("cut off")])
+@pytest.mark.parametrize("ttl_s", [10, 15, 20])
+def test_holder_of_a_short_lease_leaves_a_connected_replica_in_time(error, ttl_s):
+    assert Restart(error, shakes_hands=True).renew(ttl_s) < RESTART_S_MIN + 2 / 3 * ttl_s
 
 
 @pytest.mark.parametrize("error", [NoLeader("electing"), NotLeader(), NotLeader(LAST)])
