@@ -363,6 +363,15 @@ def principal_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
     return str(limiter._driver_for(model).credentials_id)
 
 
+def quota_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
+    """Return the quota that pays. Until the cluster has named it, return the caller's own description."""
+    driver = limiter._driver_for(model)
+    if (pricing := driver.pricing()) and pricing.quota:
+        return pricing.quota
+    caller = driver.state.caller
+    return caller.agent_type or caller.agent_id or str(caller.allocation_id)
+
+
 def _to_bills(meter: Meter, requests: int, usage: TokenUsage | UsageRange) -> _Bills:
     takes_cost = meter.takes_cost
     if not isinstance(usage, UsageRange):

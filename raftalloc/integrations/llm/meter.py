@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftalloc import CallOutcome, TokenUsage
+from raftalloc.client.throttle.limiter import quota_key
 from raftalloc.client.throttle.permit import bind_to_loop
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
@@ -167,7 +168,7 @@ class Meter:
         )
 
     async def admit(
-        self, plan: Plan, limiter: RateLimiter, timeout: float | None, caller: str
+        self, plan: Plan, limiter: RateLimiter, timeout: float | None, principal: str
     ) -> Call:
         """Wait for a permit. Raises `RaftallocError`."""
         admission = Admission(limiter.name, timeout)
@@ -176,7 +177,7 @@ class Meter:
             if not self._has_prices and (known := pricing()) and known.list_provider:
                 await asyncio.to_thread(load_list_prices)
                 self._has_prices = True
-            quote = self.quote(plan, pricing, caller, limiter.name)
+            quote = self.quote(plan, pricing, _payer(principal, limiter, plan), limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = await limiter.acquire(**arguments)
@@ -190,13 +191,13 @@ class Meter:
                 return self._start(quote, permit, limiter.name)
 
     def admit_blocking(
-        self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None, caller: str
+        self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None, principal: str
     ) -> Call:
         """See `admit`."""
         admission = Admission(limiter.name, timeout)
         while True:
             pricing = limiter.pricing(plan.model, timeout=admission.time_left())
-            quote = self.quote(plan, pricing, caller, limiter.name)
+            quote = self.quote(plan, pricing, _payer(principal, limiter, plan), limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = limiter.acquire(**arguments)
@@ -256,6 +257,11 @@ class Meter:
             )
         if response_id:
             self._forecaster.record_response(quote.caller, response_id, actual)
+
+
+def _payer(principal: str, limiter: RateLimiter | SyncRateLimiter, plan: Plan) -> str:
+    """Return the key of the calls that share estimates. One customer's must not affect another's."""
+    return f"{principal}\n{quota_key(limiter, plan.model)}\n"
 
 
 def _check_estimate(estimate: object) -> Tokens:

@@ -246,8 +246,8 @@ class _Transport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
-                caller = principal_key(limiter, plan.model)
-                exchange = self.meter.admit_blocking(plan, limiter, _wait(request), caller)
+                principal = principal_key(limiter, plan.model)
+                exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
@@ -272,8 +272,8 @@ class _AsyncTransport(_MeteredTransport):
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
-                caller = principal_key(limiter, plan.model)
-                exchange = await self.meter.admit(plan, limiter, _wait(request), caller)
+                principal = principal_key(limiter, plan.model)
+                exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
