@@ -131,7 +131,7 @@ class _Builder:
         if not node.tag.endswith((":str", ":seq", ":map")):
             raise self.error(node, f"the tag {node.tag!r:.60} is not supported", "remove it")
         if isinstance(node, yaml.ScalarNode):
-            return node.value if node.style else parse_scalar(node.value)
+            return self._join_surrogates(node) if node.style else parse_scalar(node.value)
         if isinstance(node, yaml.SequenceNode):
             return [self.build(item, path, depth + 1) for item in node.value]
         return self._build_mapping(node, path, depth)
@@ -139,9 +139,9 @@ class _Builder:
     def _build_mapping(self, node: yaml.Node, path: KeyPath, depth: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
         for key_node, value_node in node.value:
-            key = key_node.value
-            if not isinstance(key, str):
+            if not isinstance(key_node.value, str):
                 raise self.error(key_node, "the key is not a name", "write `key: value`")
+            key = self._join_surrogates(key_node)
             if self._lacks_colon(key_node, value_node):
                 remedy = 'put a space after each colon, and quote numbers with a comma, as in "0,5"'
                 raise self.error(key_node, f"{key!r:.60} is read as a key without a value", remedy)
@@ -157,6 +157,15 @@ class _Builder:
                 raise self.error(node, "`<<` needs a mapping", "write `<<: *name`")
             inherited |= defaults
         return inherited | values
+
+    def _join_surrogates(self, node: yaml.Node) -> str:
+        """Return a scalar's text. JSON escapes an emoji as two halves, which PyYAML leaves apart."""
+        text: str = node.value
+        try:
+            return text.encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeDecodeError:
+            problem = "has half of an escaped character"
+            raise self.error(node, problem, "write the character itself, in UTF-8") from None
 
     def _lacks_colon(self, key: yaml.Node, value: yaml.Node) -> bool:
         """YAML reads `{a:1}` as the key "a:1", and `{a: 0,5}` as a: 0 and the key "5"."""

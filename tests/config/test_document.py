@@ -1,10 +1,12 @@
 from __future__ import annotations
 
 import gzip
+import json
 
 import pytest
 
 from raftalloc.config.document import Document
+from raftalloc.config.yaml_reader import parse_yaml
 from raftalloc.errors import ConfigError
 
 FORMATS = {
@@ -26,6 +28,7 @@ INVALID = {
     "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
     "key.yaml": ("a:\n  risk\u200b: 1\n", ":2: .*ZERO WIDTH SPACE"),
     "space.yaml": ("a:\n  b:\u00a01\n  c: 2\n", ":2: .*NO-BREAK SPACE"),
+    "half.json": ('{"a": "\\ud83d"}', ":1: has half of an escaped character"),
     "colon.yaml": ("a: {b:1}\n", ":1: 'b:1' is read as a key without a value"),
     "comma.yaml": ("a:\n  b: {c: 5,000}\n", ":2: '000' is read as a key.*quote numbers"),
     "fence.yaml": ("```yaml\na: 1\n```\n", ":1: is a Markdown code fence"),
@@ -111,3 +114,9 @@ def test_own_keys_override_merged_ones(tmp_path):
 def test_flow_mappings_may_have_empty_values(tmp_path):
     document = read(tmp_path / "f.yaml", "e: &e ''\na: {b: , c: '', d: *e, f: {}}")
     assert document.values["a"] == {"b": None, "c": "", "d": "", "f": {}}
+
+
+@pytest.mark.parametrize("padding", [0, 100_000])
+def test_json_with_escaped_emoji_is_read_as_written(padding):
+    values = {"team\U0001f680": {"note": "lift-off \U0001f680"}}
+    assert parse_yaml("f.json", json.dumps(values) + " " * padding)[0] == values

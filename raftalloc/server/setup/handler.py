@@ -60,6 +60,7 @@ class Context:
     delegated: tuple[str, ...] = ()
     """The quotas below which the caller manages quotas, if it is confined to any."""
     now_ms: int = 0
+    manages_access: bool = True
     current: dict[str, Entries[Any]] = field(default_factory=dict)
     result: dict[str, Entries[Any]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)

@@ -25,7 +25,7 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import check_kinds, check_names_in_file, check_subtypes
 from raftalloc.config import Config
 from raftalloc.config.document import flatten
-from raftalloc.core.model.cluster.access import MANAGE_QUOTAS
+from raftalloc.core.model.cluster.access import MANAGE_ACCESS, MANAGE_QUOTAS
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.rejections import RULES_UNKNOWN
 from raftalloc.core.model.required_rules import offered_kinds, required_rules
@@ -92,6 +92,9 @@ class Plan:
                 identity = await client.access.who_am_i()
                 context.principal = identity.principal
                 self._grants = identity.grants
+                context.manages_access = any(
+                    MANAGE_ACCESS in each.permissions for each in identity.grants
+                )
                 scopes = tuple(
                     each.binding.quota
                     for each in identity.grants

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -79,14 +79,17 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
         self._notes = context.notes
         for name, entry in list(wanted.items()):
             request = entry.request
-            if name in self._ids or request.owner == context.principal:
-                request.owner = ""  # It would change nothing, but need a permission.
             is_fixed = request.start_ms and not (
                 request.cron or request.earliest or request.standing
             )
             if is_fixed and request.start_ms + request.duration_ms <= context.now_ms:
                 context.notes.append(f"reservation {name} is skipped, because its window is over")
                 del wanted[name]
+                continue
+            old = context.current.get(self.section, {}).get(name)
+            context.notes += _describe_ignored_settings(name, entry, old, context)
+            if old or request.owner == context.principal or not context.manages_access:
+                request.owner = ""  # It would change nothing, or be forbidden.
         result = super().resolve(wanted, context)
         created = {each.request.name for name, each in wanted.items() if name not in self._ids}
         context.notes += [
@@ -132,6 +135,29 @@ class ReservationHandler(PerObjectHandler[ReserveRequest]):
                 )
             except Forbidden:
                 raise error from None  # After a rejection, the other deletions go on.
+
+
+def _describe_ignored_settings(
+    name: str, entry: Entry[ReserveRequest], old: Entry[ReserveRequest] | None, context: Context
+) -> Iterator[str]:
+    """Yield a warning if the file's `owner` or `limited_protection` will not take effect."""
+    request = entry.request
+    if old is None:
+        if request.owner not in ("", context.principal) and not context.manages_access:
+            yield (
+                f"reservation {name} is booked for {context.principal} instead of {request.owner}, "
+                f"because naming an owner needs the permission {access.MANAGE_ACCESS}"
+            )
+        return
+    remedy = "to change that, cancel the reservation and apply the file again"
+    if request.owner not in ("", old.request.owner):
+        yield f"reservation {name} keeps its owner {old.request.owner}; {remedy}"
+    # An export leaves out `limited_protection: false`, but names the owner.
+    is_stated = request.owner or (entry.source and "limited_protection" in entry.source.settings)
+    is_edited = is_stated and request.limited_protection != old.request.limited_protection
+    if is_edited and entry.settings == old.settings:
+        value = str(old.request.limited_protection).lower()
+        yield f"reservation {name} keeps `limited_protection: {value}`; {remedy}"
 
 
 def _with_owner(entry: Entry[ReserveRequest]) -> Entry[ReserveRequest]:

@@ -83,6 +83,12 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
                 "left out which limits for each agent are nested, since this server does not say; "
                 "upgrade it and export again, or a tenant's limit may replace its parent's in a new cluster"
             )
+        has_nested = any(entry.settings.get("nested") for entry in entries.values())
+        if has_nested and not await denials.can_export(client):
+            # Leaving it out would lift the limit of a tenant's parent.
+            warn(
+                "kept `nested`, which releases before 0.10.0 cannot load; export again after a rollback"
+            )
         for name, entry in entries.items():
             if isinstance(entry.request, Message) and has_unknown_fields(entry.request):
                 warn(f"left out settings of {handler.section}.{name} that need a newer client")

@@ -154,3 +154,68 @@ def test_export_under_older_rules_omits_owners_and_implicit_quotas():
 
     auth.run(scenario)
     assert "left out `implicit`, `limited_protection`, `owner`" in warnings[0]
+
+
+def test_export_under_older_rules_keeps_nested_with_a_warning():
+    warnings = []
+
+    async def scenario(source):
+        client = source.admin
+        request = build_set_rate_limit_request(
+            "crm", requests="5/s", quota="default", each_agent=True, nested=True
+        )
+        await client.throttle.set_limit(request)
+        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
+        assert "nested" in to_yaml(await export_setup(client, warnings.append))
+
+    auth.run(scenario)
+    assert "`nested`" in warnings[0]
+
+
+async def apply_reservation(client, directory, **settings):
+    """Apply a file with one reservation, and return the warnings."""
+    table = {"agent_type": "risk", "resources": {"cpu": 1}, "duration": "1h", "on_trigger": "go"}
+    path = directory / "set-up.yaml"
+    path.write_text(to_yaml({"reservations": {"burst": table | settings}}))
+    plan = Plan(load_config(path, {}, embedded=True))
+    await plan.compare(client)
+    await plan.check_allowed(client)
+    assert await plan.apply(client, lambda _: None) == []
+    return plan.notes
+
+
+@pytest.mark.parametrize(("role", "quota"), [("agent", ""), ("admin", "risk")])
+def test_caller_who_cannot_name_an_owner_books_the_reservation_with_a_warning(
+    tmp_path, role, quota
+):
+    async def scenario(cluster):
+        await cluster.add_node("box")
+        await cluster.add_quota("risk")
+        deployer = await cluster.as_principal("deployer", role, quota=quota)
+        (note,) = await apply_reservation(deployer, tmp_path, owner="tina")
+        assert "booked for deployer instead of tina" in note
+
+    auth.run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        ({"owner": "tina", "limited_protection": True}, []),
+        ({}, []),
+        ({"owner": "tom", "limited_protection": True}, ["keeps its owner tina"]),
+        ({"owner": "tina"}, ["keeps `limited_protection: true`"]),
+        ({"limited_protection": False}, ["keeps `limited_protection: true`"]),
+    ],
+)
+def test_edit_of_an_existing_reservations_ownership_is_reported(tmp_path, edit, expected):
+    async def scenario(cluster):
+        await cluster.add_node("box")
+        await cluster.add_quota("risk")
+        await apply_reservation(cluster.admin, tmp_path, owner="tina", limited_protection=True)
+        notes = await apply_reservation(cluster.admin, tmp_path, **edit)
+        assert [
+            note.split(";")[0].removeprefix("reservation risk/burst ") for note in notes
+        ] == expected
+
+    auth.run(scenario)
