@@ -56,7 +56,7 @@ from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, kubernetes_gpus, quality
 from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
-from tools.bench.throttling import each_agent, proxy, throttle, waiters
+from tools.bench.throttling import each_agent, limit_changes, proxy, throttle, waiters
 from tools.support.reporting import say, write
 
 if TYPE_CHECKING:
@@ -106,6 +106,7 @@ BENCHES: Final[dict[str, Bench]] = {
         throttle,
         waiters,
         each_agent,
+        limit_changes,
         proxy,
         security,
         ui,

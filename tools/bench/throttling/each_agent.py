@@ -38,11 +38,8 @@ async def measure(context: Context) -> None:
             capacity = {"cpu": 1_000, "memory": 1_000}
             node = fleet_pb2.RegisterNodeRequest(node_id="node", capacity=capacity, static=True)
             await client.fleet.register_node(node)
-            await _set_limit(client, "10/day")
-            agents = iter(range(100 if context.quick else AGENTS))
-            await asyncio.gather(
-                *(_call_once_each(context, client, agents) for _ in range(_CALLERS))
-            )
+            await set_limit(client, "10/day")
+            await call_once_each(context, client, 100 if context.quick else AGENTS)
             await asyncio.sleep(0 if context.quick else HOLD_MS / 1000)  # The permits expire.
             for _ in range(context.runs):
                 await _compare(context, client, cluster.config.replicas[0].http)
@@ -53,9 +50,9 @@ async def _compare(context: Context, client: Client, http_address: str) -> None:
     operations: dict[str, Callable[[], Awaitable[object]]] = {
         "scrape": partial(asyncio.to_thread, _scrape, http_address),
         "list": client.throttle.list_limits,
-        "set": partial(_set_limit, client, "20/day"),
+        "set": partial(set_limit, client, "20/day"),
         "delete": partial(client.throttle.delete_limit, deletion),
-        "recreate": partial(_set_limit, client, "10/day"),
+        "recreate": partial(set_limit, client, "10/day"),
     }
     alone_ms = await _slowest_grant_ms(client, asyncio.sleep(0))
     context.figures.add(NAME, "alone_slowest_grant", alone_ms, "ms")
@@ -78,7 +75,12 @@ async def _slowest_grant_ms(client: Client, operation: Awaitable[object]) -> flo
     return slowest_s * 1000
 
 
-async def _call_once_each(context: Context, client: Client, agents: Iterator[int]) -> None:
+async def call_once_each(context: Context, client: Client, agent_count: int) -> None:
+    agents = iter(range(agent_count))
+    await asyncio.gather(*(_call_in_turn(context, client, agents) for _ in range(_CALLERS)))
+
+
+async def _call_in_turn(context: Context, client: Client, agents: Iterator[int]) -> None:
     for number in agents:
         # A log entry takes only a few calls of each priority.
         priority = types_pb2.Priority.ValueType(PRIORITIES[number % len(PRIORITIES)])
@@ -91,7 +93,7 @@ async def _call_once_each(context: Context, client: Client, agents: Iterator[int
             context.log(f"{number:,} agents have called")
 
 
-async def _set_limit(client: Client, rate: str) -> None:
+async def set_limit(client: Client, rate: str) -> None:
     limit = build_set_rate_limit_request(_PROVIDER, requests=rate, each_agent=True)
     await client.throttle.set_limit(limit)
 
