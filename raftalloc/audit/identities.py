@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.model.throttling.throttle import SLOTS
 from raftalloc.values.rates import Rate
 from raftalloc.values.times import format_exact_duration
 
@@ -18,7 +19,7 @@ Identity = tuple[str, tuple[str, ...]]
 
 def _identify_rate(rate: Value) -> Identity:
     _, _, period = str(Rate(rate["amount"], rate["period_ms"])).partition("/")
-    name = f"{rate['dimension']}/{period}"
+    name = SLOTS if rate["dimension"] == SLOTS else f"{rate['dimension']}/{period}"
     default_burst = ("burst",) if rate["burst"] == rate["amount"] else ()
     return name, ("dimension", "period_ms", *default_burst)
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 _KEYWORD: Final = inspect.Parameter.KEYWORD_ONLY
 _ARGUMENT_NAMES: Final = {"under": "QUOTA"}
 """Positional arguments whose API field has an unrelated name."""
+_OPTION_NAMES: Final = {"agent_type": "quota"}
+"""Options that some commands have in place of an API field."""
 
 
 def command_parameters(command: Callable[..., object]) -> list[inspect.Parameter]:
@@ -84,7 +86,8 @@ def option_for_field(field: str, command: Callable[..., None]) -> str:
     parts = re.sub(r"\[\d+\]", "", field).removeprefix("nodes.").removeprefix("allowance.")
     word, _, rest = parts.partition(".")
     parameters = inspect.signature(command).parameters
-    for name in (word, *(word.removesuffix(end) for end in ("_ms", "_id", "s"))):
+    stems = (word.removesuffix(end) for end in ("_ms", "_id", "s"))
+    for name in (word, *stems, _OPTION_NAMES.get(word, word)):
         option = long_flag(parameters.get(name))
         if option:
             return f"{option} {rest}".rstrip()

@@ -272,6 +272,7 @@ def show_error(
     stderr.print(Text.assemble(("error", "bold red"), " ", message), soft_wrap=True)
     if record["remedy"]:
         remedy = printable(str(record["remedy"]))
+        remedy = remedy.replace("set agent_type ", f"set {field_label('agent_type')} ")
         stderr.print(Text.assemble(("remedy", "dim"), " ", remedy), soft_wrap=True)
 
 

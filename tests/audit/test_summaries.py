@@ -79,6 +79,7 @@ OTHER = replace(GROW, name="other")
 LIST_CHANGES = [
     ("rates", [REQUESTS, TOKENS], [TOKENS], "rates.requests/min: 600 -> (unset)"),
     ("rates", [TOKENS], [replace(TOKENS, burst=5)], "rates.tokens/min.burst: (unset) -> 5"),
+    ("rates", [], [Rate("concurrency", 8, 1_000, 8)], "rates.concurrency: (unset) -> 8"),
     ("budgets", [MONEY, HOURS], [HOURS], "budgets.cost/month: 500 -> (unset)"),
     (
         "workflow_budgets",

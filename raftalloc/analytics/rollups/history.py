@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 
 from raftalloc.analytics.gaps import lost_periods
-from raftalloc.analytics.rollups.allocations import SINCE
+from raftalloc.analytics.rollups.allocations import RESIZED, SINCE
 from raftalloc.analytics.rollups.chunks import (
     ENDED,
     HISTORY_PERIODS,
@@ -57,6 +57,7 @@ class HistoryRow:
     priority: int = 0
     principal: str = ""
     periods: tuple[HeldPeriod, ...] = ()
+    resized_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,7 @@ def read_history(reader: Reader, query: HistoryQuery) -> HistoryPage:
         if _may_match(reader, query, chunk):
             page.add(Frame.unpack(fold.writer.store.get(chunk)))
     page.complete_periods()
+    page.find_earlier_resizes()
     return HistoryPage(
         tuple(page.rows),
         page.lowest_index if page.has_more else 0,
@@ -196,6 +198,26 @@ class _Page:
                 rows.append(replace(row, periods=periods, demand=last.demand, node_id=last.node_id))
         self.rows = rows
 
+    def find_earlier_resizes(self) -> None:
+        """Set `resized_ms`, since a period that began before the time range may have kept its size."""
+        from_ms = self._query.from_ms
+        changed = [row for row in self.rows if row.granted_ms < row.periods[0].start_ms <= from_ms]
+        if not changed:
+            return
+        ids = [row.allocation_id for row in changed]
+        resized_ms: dict[int, int] = {}
+        for frame in self._ended_periods(min(row.granted_ms for row in changed), from_ms):
+            is_earlier_size = frame.where("reason", RESIZED.__eq__)
+            is_earlier_size &= frame.columns["ended_ms"] <= from_ms
+            found = frame.take(is_earlier_size & np.isin(frame.columns["allocation_id"], ids))
+            for allocation_id, at_ms in zip(
+                found.decode("allocation_id"), found.decode("ended_ms"), strict=True
+            ):
+                resized_ms[allocation_id] = max(at_ms, resized_ms.get(allocation_id, 0))
+        self.rows = [
+            replace(row, resized_ms=resized_ms.get(row.allocation_id, 0)) for row in self.rows
+        ]
+
     def _overlaps(self, start_ms: Any, end_ms: Any) -> Any:
         """Test one interval, or columns of them, against the time range. An end of 0 is open."""
         from_ms = self._query.from_ms
@@ -229,15 +251,21 @@ class _Page:
 
     def _period_frames(self) -> Iterator[Frame]:
         """Yield the ended periods in the time range that may belong to a row of the page."""
+        for frame in self._ended_periods(self._query.from_ms, self._to_ms):
+            yield frame.take(self._overlaps(frame.columns[SINCE], frame.columns["ended_ms"]))
+
+    def _ended_periods(self, from_ms: int, to_ms: int) -> Iterator[Frame]:
+        """Yield the frames that may have such periods for any time range."""
         writer = self._reader.fold.writer
+        query = replace(self._query, from_ms=from_ms)
         stored = (
             Frame.unpack(writer.store.get(chunk))
-            for chunk in _chunks(self._reader, HISTORY_PERIODS, self._query, self._to_ms)
+            for chunk in _chunks(self._reader, HISTORY_PERIODS, query, to_ms)
             if chunk.high_index >= self.lowest_index
         )
         for frame in filter(len, chain([writer.periods_frame()], stored)):
             self._reader.check_deadline()
-            yield frame.take(self._overlaps(frame.columns[SINCE], frame.columns["ended_ms"]))
+            yield frame
 
     def _read_earlier_periods(self) -> defaultdict[int, list[HeldPeriod]]:
         """Return the rows' ended periods by allocation ID. Shorten the page if they are too many."""

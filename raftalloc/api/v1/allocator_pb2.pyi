@@ -2355,6 +2355,8 @@ class PastWait(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     SHORTAGES_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_COUNT_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_REASON_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The request that waited. Explain it at `queued_ms` for the details."""
     queued_ms: _builtins.int
@@ -2363,6 +2365,9 @@ class PastWait(_message.Message):
     """GRANTED, or the reason that the request left without running, such as DEADLINE or CANCELLED."""
     cause: _builtins.str
     """A description of the initial cause of the wait. Empty if the log does not record it."""
+    withdrawn_count: _builtins.int
+    """For a job array that was granted in part, the members that never ran, and the reason."""
+    withdrawn_reason: _builtins.str
     @_builtins.property
     def shortages(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shortage]:
         """The shortages and their holders when it was queued."""
@@ -2376,10 +2381,12 @@ class PastWait(_message.Message):
         outcome: _builtins.str = ...,
         cause: _builtins.str = ...,
         shortages: _abc.Iterable[_types_pb2.Shortage] | None = ...,
+        withdrawn_count: _builtins.int = ...,
+        withdrawn_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "ended_ms", b"ended_ms", "outcome", b"outcome", "queued_ms", b"queued_ms", "request_id", b"request_id", "shortages", b"shortages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "ended_ms", b"ended_ms", "outcome", b"outcome", "queued_ms", b"queued_ms", "request_id", b"request_id", "shortages", b"shortages", "withdrawn_count", b"withdrawn_count", "withdrawn_reason", b"withdrawn_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -637,6 +637,7 @@ class HistoryResponse(_message.Message):
         PERIODS_FIELD_NUMBER: _builtins.int
         PRIORITY_FIELD_NUMBER: _builtins.int
         PRINCIPAL_FIELD_NUMBER: _builtins.int
+        RESIZED_MS_FIELD_NUMBER: _builtins.int
         allocation_id: _builtins.int
         agent_id: _builtins.str
         workflow_id: _builtins.str
@@ -657,6 +658,8 @@ class HistoryResponse(_message.Message):
         """The priority class. Like `principal`, it is unset for a grant before the upgrade to 0.10.0."""
         principal: _builtins.str
         """The caller that requested it."""
+        resized_ms: _builtins.int
+        """The time of its last resize before the time range, or 0 if the retained history has none."""
         @_builtins.property
         def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
             """The amounts of the last of `periods` or, if that is unknown, the allocation's latest."""
@@ -683,10 +686,11 @@ class HistoryResponse(_message.Message):
             periods: _abc.Iterable[Global___HistoryResponse.Period] | None = ...,
             priority: _types_pb2.Priority.ValueType = ...,
             principal: _builtins.str = ...,
+            resized_ms: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "periods", b"periods", "preempted", b"preempted", "principal", b"principal", "priority", b"priority", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "periods", b"periods", "preempted", b"preempted", "principal", b"principal", "priority", b"priority", "resized_ms", b"resized_ms", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -695,6 +699,7 @@ class HistoryResponse(_message.Message):
     FROM_MS_FIELD_NUMBER: _builtins.int
     TO_MS_FIELD_NUMBER: _builtins.int
     COMPLETE_FROM_MS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     next_page_before: _builtins.int
@@ -712,6 +717,10 @@ class HistoryResponse(_message.Message):
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryResponse.Row]: ...
     @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The cluster's resource kinds, in the order in which they were first used."""
+
+    @_builtins.property
     def lost(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LostPeriod]:
         """The periods in the requested range that a restore lost."""
 
@@ -723,12 +732,13 @@ class HistoryResponse(_message.Message):
         from_ms: _builtins.int = ...,
         to_ms: _builtins.int = ...,
         complete_from_ms: _builtins.int = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
         lost: _abc.Iterable[_types_pb2.LostPeriod] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_from_ms", b"complete_from_ms", "from_ms", b"from_ms", "lost", b"lost", "next_page_before", b"next_page_before", "rows", b"rows", "stale", b"stale", "to_ms", b"to_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_from_ms", b"complete_from_ms", "from_ms", b"from_ms", "kinds", b"kinds", "lost", b"lost", "next_page_before", b"next_page_before", "rows", b"rows", "stale", b"stale", "to_ms", b"to_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -177,6 +177,7 @@ def history_to_proto(query: HistoryQuery, page: HistoryPage) -> events_pb2.Histo
             waited_ms=row.waited_ms,
             priority=types_pb2.Priority.ValueType(row.priority),
             principal=row.principal,
+            resized_ms=row.resized_ms,
             periods=map(_period_to_proto, row.periods),
         )
     return response

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.rollups import RollupReads
+    from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.timeline import Timelines
     from raftalloc.service.watch.streams import WatchBatch, WatchHub
 
@@ -32,8 +33,15 @@ class EventsServicer:
     """See protos/raftalloc/api/v1/events.proto."""
 
     def __init__(
-        self, *, watches: WatchHub, rollups: RollupReads, owners: OwnerCache, timelines: Timelines
+        self,
+        *,
+        engine: Engine,
+        watches: WatchHub,
+        rollups: RollupReads,
+        owners: OwnerCache,
+        timelines: Timelines,
     ) -> None:
+        self._engine = engine
         self._timelines = timelines
         self._owners = owners
         self._watches = watches
@@ -111,7 +119,10 @@ class EventsServicer:
     ) -> events_pb2.HistoryResponse:
         """List the allocations that overlap a period, newest first."""
         data = await self._rollups.run(call, "history", *astuple(parse_history(request)))
-        return events_pb2.HistoryResponse.FromString(data)
+        response = events_pb2.HistoryResponse.FromString(data)
+        kinds = self._engine.state.kinds
+        response.kinds.extend(kinds.names[column] for column in kinds.supplied_columns())
+        return response
 
     async def Timeline(
         self, request: events_pb2.TimelineRequest, call: Call

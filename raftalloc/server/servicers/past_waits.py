@@ -22,15 +22,11 @@ _EXPLAIN_PATH: Final = "/raftalloc.api.v1.Allocator/Explain"
 async def add_wait(
     decision: Decision, queries: HistoryQueries, historical: HistoricalReads, call: Call
 ) -> None:
-    """Set `decision.wait`, unless its subject never waited or the wait is no longer retained."""
-    if decision.event == "Granted" and not decision.waited_ms:
-        return
+    """Set `decision.wait`, unless none of its request's members waited, or the wait is no longer retained."""
     grant, granted_ms = await queries.find_grant(decision.subject) or (None, 0)
-    if grant and not grant.waited_ms:
-        return
     request_id = grant.request_id if grant else decision.subject
     recorded = await queries.find_wait(request_id)
-    if recorded is None:
+    if recorded is None or (grant and not (grant.waited_ms or recorded.withdrawn_count)):
         return
     blocker = queued_blocker(recorded.queued)
     if not call.scope.is_cluster_wide:
@@ -40,6 +36,9 @@ async def add_wait(
     wait.queued_ms = recorded.queued_ms
     wait.ended_ms = granted_ms or recorded.withdrawn_ms
     wait.outcome = "GRANTED" if grant else recorded.withdrawn_reason
+    if grant:
+        wait.withdrawn_count = recorded.withdrawn_count
+        wait.withdrawn_reason = recorded.withdrawn_reason
     wait.cause = describe_wait_cause(blocker)
     # That state may be gone, and the entry that queued a request may also have withdrawn it.
     with suppress(Compacted, Rejected):

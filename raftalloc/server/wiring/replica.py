@@ -516,6 +516,7 @@ def _build_servicers(
             engine=engine, writer=writer, clock=components.clock, estimates=components.estimates
         ),
         "Events": EventsServicer(
+            engine=engine,
             watches=components.watches,
             rollups=rollups,
             owners=owners,

@@ -69,6 +69,7 @@ class RecordedWait:
     queued_ms: int
     withdrawn_reason: str
     withdrawn_ms: int
+    withdrawn_count: int
 
 
 class HistoryQueries:
@@ -134,14 +135,17 @@ class HistoryQueries:
     async def find_wait(self, request_id: int) -> RecordedWait | None:
         """Return a request's time in the queue, or None if the store has no `Queued` event."""
         reason = ""
-        withdrawn_ms = 0
+        withdrawn_ms = count = 0
         async for item in self._scan(request_id):
             match item.event:
-                case Withdrawn(request_id=found) if found == request_id and not reason:
-                    reason = item.event.reason
-                    withdrawn_ms = item.at_ms
+                case Withdrawn(request_id=found) if found == request_id:
+                    reason = reason or item.event.reason
+                    withdrawn_ms = withdrawn_ms or item.at_ms
+                    count += item.event.count
                 case Queued(request_id=found) if found == request_id:
-                    return RecordedWait(item.event, item.index, item.at_ms, reason, withdrawn_ms)
+                    return RecordedWait(
+                        item.event, item.index, item.at_ms, reason, withdrawn_ms, count
+                    )
                 case _:
                     continue
         return None

@@ -10,7 +10,8 @@ import typer
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.events.history_formats import CsvExport, Row, print_table
+from raftalloc.cli.commands.events.history_formats import CsvExport, print_table
+from raftalloc.cli.commands.events.history_sizes import Row
 from raftalloc.cli.commands.events.retention import suggest_audit_log
 from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.default_agent import resolve_agent
@@ -117,6 +118,7 @@ async def _read_pages(
     async for page in pages:
         coverage.to_ms = coverage.to_ms or page.to_ms
         coverage.complete_from_ms = max(coverage.complete_from_ms, page.complete_from_ms)
+        coverage.kinds[:] = page.kinds
         coverage.lost.extend(each for each in page.lost if each not in coverage.lost)
         rows = page.rows[: limit - count] if limit else page.rows
         add_rows(rows)

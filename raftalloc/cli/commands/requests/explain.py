@@ -164,9 +164,13 @@ def _print_shares(response: allocator_pb2.ExplainResponse) -> None:
 
 def _print_wait(wait: allocator_pb2.PastWait) -> None:
     """Print how a wait ended, its first cause, and the command that shows more."""
-    outcome = _WAIT_OUTCOMES.get(wait.outcome, f"never ran: it was withdrawn ({wait.outcome})")
     waited = output.format_duration(wait.ended_ms - wait.queued_ms)
-    output.print_wrapped(f"request {wait.request_id} {outcome} after waiting {waited}")
+    if wait.withdrawn_count:
+        rest = f"{wait.withdrawn_count} of its members {_describe_outcome(wait.withdrawn_reason)}"
+        output.print_wrapped(f"request {wait.request_id} was granted in part, and {rest}")
+    else:
+        outcome = _describe_outcome(wait.outcome)
+        output.print_wrapped(f"request {wait.request_id} {outcome} after waiting {waited}")
     if wait.cause:
         lead_in = "; at that time:" if wait.shortages else ""
         output.print_wrapped(f"it first waited for {wait.cause}{lead_in}")
@@ -175,6 +179,10 @@ def _print_wait(wait: allocator_pb2.PastWait) -> None:
         command = f"raftalloc explain {wait.request_id} --time {output.csv_time(wait.queued_ms)}"
         output.print_line(f"for more, run `{command}`")
     output.print_line("")
+
+
+def _describe_outcome(outcome: str) -> str:
+    return _WAIT_OUTCOMES.get(outcome, f"never ran: it was withdrawn ({outcome})")
 
 
 def _print_shortages(response: allocator_pb2.ExplainResponse | allocator_pb2.PastWait) -> None:

@@ -105,6 +105,7 @@ function decisionView(explanation) {
     [decision.event, fullTime(decision.at_ms)],
     ["Waited", waited_ms ? duration(waited_ms) : "no"],
     ["Never ran", wait && wait.outcome !== "GRANTED" && outcome(wait.outcome)],
+    ["Members that never ran", wait?.withdrawn_count > 0 && [`${wait.withdrawn_count} `, outcome(wait.withdrawn_reason)]],
     ["First waited for", wait?.cause],
     ["When it was queued", wait?.shortages.length > 0 && wait.shortages.map(({ message }) => h("div", message))],
     ["Policy", words(decision.policy)],

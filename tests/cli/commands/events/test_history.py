@@ -25,10 +25,12 @@ def test_resized_allocation_lists_each_size_and_adds_up_to_the_report(cli, repli
     rows = read_csv(cli("events history --csv"))
     columns = "amount.cpu", "gpu_cards", "end_reason", "priority", "principal"
     assert [[row[name] for name in columns] for row in rows] == [
-        ["1", "", "RELEASED", "HIGH", "local"],
         ["1200", "0", "RESIZED", "HIGH", "local"],
+        ["1", "", "RELEASED", "HIGH", "local"],
     ]
-    assert "cpu=1200" in cli(f"events history --until {rows[1]['granted']}").stdout
+    assert "cpu=1200" in cli(f"events history --until {rows[0]['granted']}").stdout
+    (later,) = read_csv(cli(f"events history --csv --since {rows[1]['granted']}"))
+    assert later["granted"] == rows[1]["granted"]
     lines = replica.usage_report("agent").lines
     (billed,) = (line.hours for line in lines if (line.group, line.kind) == ("big_1", "cpu"))
     assert sum(Fraction(row["unit_hours.cpu"]) for row in rows) == pytest.approx(float(billed))
@@ -76,3 +78,56 @@ def test_csv_of_a_middle_period_keeps_the_facts_of_the_whole_allocation(capsys):
     assert cells["preempted"] == "true"
     assert cells["allocation_granted"].startswith("1970-01-01T00:00:01")
     assert cells["allocation_ended"].startswith("1970-01-01T00:00:09")
+
+
+def export_rows(capsys, row):
+    export = CsvExport(io.StringIO())
+    export.add([row])
+    export.print(HistoryResponse())
+    return list(csv.DictReader(io.StringIO(capsys.readouterr().out)))
+
+
+def billed_period(start_ms, end_ms, end_reason):
+    amounts = {"cpu": 2_000}
+    return HistoryResponse.Period(
+        start_ms=start_ms, end_ms=end_ms, end_reason=end_reason, known=True,
+        resources=amounts, billed_resources=amounts, billed_ms=1_800_000,
+    )  # fmt: skip
+
+
+UNKNOWN = HistoryResponse.Period(start_ms=1_000, end_ms=3_000, end_reason="CONTINUED")
+MIDDLE = billed_period(3_000, 5_000, "BILLING_CHANGED")
+LIVE = billed_period(5_000, 0, "")
+
+
+@pytest.mark.parametrize(
+    ("periods", "hours"),
+    [([UNKNOWN, MIDDLE, LIVE], "2"), ([UNKNOWN], ""), ([MIDDLE], "1"), ([LIVE], "1")],
+)
+def test_allocation_without_a_resize_has_one_row_with_its_whole_life(capsys, periods, hours):
+    (cells,) = export_rows(capsys, HistoryResponse.Row(granted_ms=1_000, periods=periods))
+    assert cells["granted"] == cells["allocation_granted"]
+    assert cells["ended"] == ""
+    assert cells["end_reason"] == ""
+    assert cells["unit_hours.cpu"] == hours
+
+
+def test_csv_columns_depend_on_the_cluster_and_new_kinds_follow(cli):
+    def header(options=""):
+        return cli(f"events history --csv {options}").stdout.splitlines()[0]
+
+    cli("node register big cpu=8 zebra=2")
+    cli("submit cpu=1 zebra=1 --agent scan_1")
+    first = header()
+    assert header("--agent idle_1") == first
+    cli("node register other aardvark=2")
+    assert header() == f"{first},amount.aardvark,unit_hours.aardvark"
+
+
+def test_array_says_how_many_members_never_ran(cli, replica):
+    cli("node register big cpu=1")
+    cli("submit cpu=1 --count 3 --agent scan_1 --wait 1m", Exit.QUEUED)
+    (first,) = replica.get_allocation_history()
+    cli(f"allocation cancel {first.allocation_id}")
+    explanation = " ".join(cli(f"explain {first.allocation_id}").stdout.split())
+    assert "2 of its members never ran: it was cancelled" in explanation

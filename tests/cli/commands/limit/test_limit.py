@@ -8,6 +8,7 @@ import pytest
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.api.v1 import throttle_pb2 as pb
+from raftalloc.cli.output import Exit
 from raftalloc.core.model.throttling import throttle_events as events
 from raftalloc.core.model.throttling.throttle import LimitSpec, Rate
 from raftalloc.server.convert.events import detail_json
@@ -196,3 +197,9 @@ def test_limit_for_each_agent_is_set_listed_explained_and_deleted(cli, replica):
     assert "admitted now" in cli("limit explain crm --quota customer --agent bolt").stdout
     cli(f"limit delete crm {key}")
     assert "no rate limits" in cli("limit list").stdout
+
+
+def test_explain_advises_its_own_flag_to_a_caller_without_a_quota(cli):
+    cli("limit set crm requests=5/s")
+    cli("quota set default --refuse-unknown")
+    assert "set --quota to" in cli("limit explain crm", Exit.FAILURE).stderr
