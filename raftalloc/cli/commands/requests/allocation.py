@@ -17,7 +17,7 @@ from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, list_selected
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -426,10 +426,22 @@ def terminate(
 @cluster_command
 def cancel(
     connection: Connection,
-    request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
+    request_id: Annotated[
+        int | None, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")
+    ] = None,
     agent: Agent = "",
+    workflow: Annotated[
+        str, typer.Option("--workflow", "-w", help="Cancel all pending requests of this workflow.")
+    ] = "",
 ) -> None:
-    """Cancel a pending request, keeping any allocations already granted."""
+    """Cancel a pending request, or those of a workflow, keeping any allocations already granted."""
+    if request_id and workflow:
+        raise InvalidRequest("REQUEST", "cannot be combined with --workflow", "pass only one")
+    if workflow:
+        _cancel_workflow(connection, workflow, agent)
+        return
+    if not request_id:
+        raise InvalidRequest("REQUEST", "is missing", "pass a request ID or --workflow")
 
     async def call(client: Client) -> allocator_pb2.CancelResponse:
         holder = agent
@@ -442,6 +454,36 @@ def cancel(
     response = connection.call(call)
     message = f"request {request_id}: {response.cancelled_count} cancelled"
     connection.show(response, lambda: output.print_line(message))
+
+
+def _cancel_workflow(connection: Connection, workflow: str, agent: str) -> None:
+    """Cancel every request that the caller may, and then raise the first failure."""
+    query = allocator_pb2.ListRequest(
+        agent_id=agent, workflow_id=workflow, state=types_pb2.Allocation.STATE_WAITING
+    )
+    total = allocator_pb2.CancelResponse()
+    errors: list[RaftallocError] = []
+
+    async def call(client: Client) -> None:
+        pending = list_selected(connection, client, query)
+        holders = {each.request_id: each.agent_id async for each in pending}
+        # Newest first, because a request may start once the one before it has left the queue.
+        for request_id, holder in reversed(holders.items()):
+            request = allocator_pb2.CancelRequest(request_id=request_id, agent_id=holder)
+            try:
+                response = await client.allocator.cancel(request)
+            except (Forbidden, Rejected) as error:
+                if getattr(error, "code", "") != "NOT_WAITING":  # It has left the queue meanwhile.
+                    errors.append(error)
+            else:
+                total.index = response.index
+                total.cancelled_count += response.cancelled_count
+
+    connection.call(call)
+    if not (errors and connection.as_json):
+        connection.show(total, lambda: output.print_line(f"{total.cancelled_count:,} cancelled"))
+    if errors:
+        raise errors[0]
 
 
 def _is_named(agent: str) -> bool:
