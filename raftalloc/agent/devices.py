@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pynvml
 
+from raftalloc.agent import host
 from raftalloc.api.gpu_cards import (
     CARD_MEMORY_ATTRIBUTE,
     MEMORY_ATTRIBUTE,
@@ -22,7 +23,7 @@ from raftalloc.api.gpu_cards import (
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from raftalloc.api.gpu_cards import GpuCard
 
@@ -38,6 +39,7 @@ class Gpu:
     Attributes:
         index: The number shown by nvidia-smi, or `GPU:INSTANCE` for a MIG instance.
         busy_percent: Share of the driver's last sample period in which a kernel ran.
+        process_ids: The processes that have a compute context on it.
     """
 
     index: str
@@ -47,6 +49,7 @@ class Gpu:
     compute_capability: tuple[int, int] | None
     busy_percent: int | None
     memory_used_bytes: int = 0
+    process_ids: frozenset[int] = frozenset()
 
     @property
     def memory_gb(self) -> int:
@@ -104,6 +107,16 @@ def cuda_visible_devices(cards: Sequence[GpuCard], unnamed_count: int = 0) -> st
     return ",".join(card.uuid or uuids.get(card.index, card.index) for card in cards)
 
 
+def card_numbers(cards: Sequence[GpuCard], visible: str) -> str:
+    """Return the numbers that nvidia-smi shows here for `cards`, whose `cuda_visible_devices` is `visible`.
+
+    They differ from the node's own in a container that sees only some cards.
+    """
+    numbers = {gpu.uuid: gpu.index for gpu in _all_gpus()} if cards else {}
+    names = visible.split(",")
+    return ",".join(numbers.get(name, card.index) for card, name in zip(cards, names, strict=False))
+
+
 def _replace_hidden_cards(uuids: Sequence[str]) -> dict[str, str]:
     """Map the devices that this process may not use to its other cards, if it has enough of them.
 
@@ -125,6 +138,24 @@ def busy_gpus(uuids: Sequence[str]) -> float | None:
     """Return the devices' total utilization in GPUs, or None unless all of them report it."""
     busy = {gpu.uuid: gpu.busy_percent for gpu in _all_gpus() if gpu.busy_percent is not None}
     return sum(busy[uuid] for uuid in uuids) / 100 if busy.keys() >= set(uuids) else None
+
+
+def other_cards_in_use(pids: Collection[int], visible: str) -> list[str]:
+    """Return the numbers of the cards outside `visible` on which any of the processes computes."""
+    gpus = _all_gpus()
+    allowed = _select(gpus, visible)
+
+    def is_confirmed(pid: int, gpu: Gpu) -> bool:
+        # Many drivers report the host's process IDs, which in a container may match by chance.
+        selected = host.initial_variable(pid, "CUDA_VISIBLE_DEVICES")
+        return host.has_host_pids() or gpu in _select(gpus, selected)
+
+    return [
+        gpu.index
+        for gpu in gpus
+        if gpu not in allowed
+        and any(is_confirmed(pid, gpu) for pid in gpu.process_ids.intersection(pids))
+    ]
 
 
 def _select(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
@@ -180,6 +211,7 @@ def _read_gpu(index: int) -> Iterator[Gpu]:
         model = _query(pynvml.nvmlDeviceGetName, handle) or UNKNOWN_MODEL
         memory = _query(pynvml.nvmlDeviceGetMemoryInfo, handle)
         rates = _query(pynvml.nvmlDeviceGetUtilizationRates, handle)
+        processes = _query(pynvml.nvmlDeviceGetComputeRunningProcesses, handle) or []
         yield Gpu(
             index=name,
             uuid=uuid,
@@ -188,6 +220,7 @@ def _read_gpu(index: int) -> Iterator[Gpu]:
             compute_capability=_query(pynvml.nvmlDeviceGetCudaComputeCapability, parent),
             busy_percent=None if rates is None else rates.gpu,
             memory_used_bytes=0 if memory is None else memory.used,
+            process_ids=frozenset(process.pid for process in processes),
         )
 
 

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 MBPS_MAX: Final = 10_000_000
 """Highest plausible link speed. Some drivers report 2^32 - 1 for an unknown speed."""
 _BUSY_STATES: Final = ("user", "nice", "system", "irq", "softirq", "steal")
+_PF_FORKNOEXEC: Final = 0x40
+_HOST_PID_NAMESPACE: Final = 0xEFFFFFFC
+"""The kernel's fixed inode number for the initial PID namespace."""
 _UNREADABLE: Final = (OSError, ValueError, LookupError, TypeError, NotImplementedError)
 """Errors from psutil when a sandbox hides or truncates a /proc file."""
 
@@ -169,6 +172,39 @@ def ancestors(pid: int) -> list[int]:
         return []
 
 
+def parent_id(pid: int) -> int:
+    """Return the ID of a process's parent, or 0 if the process is gone."""
+    try:
+        return psutil.Process(pid).ppid()
+    except psutil.Error:
+        return 0
+
+
+def is_fork(pid: int) -> bool:
+    """Return whether a process still runs the program of the one that forked it. This needs Linux."""
+    with suppress(OSError, IndexError):
+        flags = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[6]
+        return bool(int(flags) & _PF_FORKNOEXEC)
+    return False
+
+
+def process_signals(pid: int, *fields: str) -> set[int]:
+    """Return the signals in some masks of a process's status, such as `SigIgn`. This needs Linux."""
+    mask = 0
+    with suppress(OSError, IndexError):
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        for field in fields:
+            mask |= int(status.partition(f"\n{field}:".encode())[2].split()[0], 16)
+    return {bit + 1 for bit in range(mask.bit_length()) if mask & (1 << bit)}
+
+
+def has_host_pids() -> bool:
+    """Return whether process IDs are those of the host, which in a container they usually are not."""
+    with suppress(OSError):
+        return os.stat("/proc/self/ns/pid").st_ino == _HOST_PID_NAMESPACE
+    return False
+
+
 def group_members(group: int) -> list[int]:
     """Return the IDs of the processes in a process group."""
     members = []
@@ -183,6 +219,22 @@ def process_name(pid: int) -> str:
     try:
         return psutil.Process(pid).name()
     except psutil.Error:
+        return ""
+
+
+def executable_name(pid: int) -> str:
+    """Return the name of a process's executable. Unlike its own name, that of a script is the interpreter's."""
+    try:
+        return Path(psutil.Process(pid).exe()).name
+    except psutil.Error:
+        return ""
+
+
+def initial_variable(pid: int, name: str) -> str:
+    """Return a variable of the environment with which a process started, or ""."""
+    try:
+        return psutil.Process(pid).environ().get(name, "")
+    except (psutil.Error, OSError):
         return ""
 
 

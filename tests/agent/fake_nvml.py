@@ -16,6 +16,7 @@ class Card:
     busy: int | None = 0
     instances: list | None = None
     used_mib: int = 0
+    pids: tuple = ()
 
 
 @pytest.fixture
@@ -66,6 +67,13 @@ def install(cards, patch):
                 major.value, minor.value = card.capability
             case "UtilizationRates", card, out if card.busy is not None:
                 out.gpu = card.busy
+            case "ComputeRunningProcesses_v3", card, count, out:
+                if count.value < len(card.pids):
+                    count.value = len(card.pids)
+                    return pynvml.NVML_ERROR_INSUFFICIENT_SIZE
+                count.value = len(card.pids)
+                for row, pid in enumerate(card.pids):
+                    out[row].pid = pid
             case _:
                 return pynvml.NVML_ERROR_NOT_SUPPORTED
         return pynvml.NVML_SUCCESS

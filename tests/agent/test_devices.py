@@ -1,8 +1,10 @@
 """GPU discovery through the real NVML binding, over a fake of the driver's C library."""
 
+import subprocess
+
 import pytest
 
-from raftalloc.agent.devices import cuda_visible_devices, usable_gpus
+from raftalloc.agent.devices import cuda_visible_devices, other_cards_in_use, usable_gpus
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import _renumbers_gpus
 from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
@@ -79,3 +81,23 @@ def test_view_chooses_unnamed_cards_without_swapping_any(cards, monkeypatch, vis
     cards.append(Card("GPU-d"))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert cuda_visible_devices(declared("0", "1"), unnamed_count=2) == expected
+
+
+@pytest.mark.parametrize(
+    ("has_host_pids", "selected", "found"),
+    [(True, "GPU-ab", ["0"]), (False, "GPU-ab", []), (False, "1", []), (False, "0", ["0"])],
+)
+def test_process_id_in_a_container_counts_only_on_a_card_that_the_process_selected(
+    cards, monkeypatch, has_host_pids, selected, found
+):
+    monkeypatch.setattr("raftalloc.agent.host.has_host_pids", lambda: has_host_pids)
+    with subprocess.Popen(
+        ["/bin/sh", "-c", "echo; read _"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={"CUDA_VISIBLE_DEVICES": selected},
+    ) as process:
+        process.stdout.readline()
+        cards[0].pids = cards[1].pids = (1, process.pid)
+        cards[2].pids = (1,)
+        assert other_cards_in_use([process.pid], "GPU-ab") == found

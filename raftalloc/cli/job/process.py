@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import host
 from raftalloc.cli.job import reaper, terminal
+from raftalloc.cli.job.workers import SparedWorkers
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
 SIGNAL_EXIT_BASE: Final = 128
 EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -34,7 +35,6 @@ class Job:
 
     Attributes:
         exit_code: The command's exit code as a shell reports it, or None while it runs.
-        exit_signal: The signal that ended the command, or 0.
         is_interrupted: Whether the job was told to exit. A command that handles that signal and
             succeeds clears it, except after SIGTERM.
         has_unhandled_sigint: Whether SIGINT ended the command, or came after its exit.
@@ -47,10 +47,10 @@ class Job:
     ) -> None:
         """Start the command, or raise `OSError`."""
         self.exit_code: int | None = None
-        self.exit_signal = 0
         self.is_interrupted = self.has_unhandled_sigint = self.has_timed_out = False
         self.exited_cpu_s = 0.0
-        self._is_stopping = False
+        self._is_stopping = self._was_killed = False
+        self._spared = SparedWorkers()
         self._pid = 0
         self._start_error = errno.ECHILD
         self._stop_signal = 0
@@ -76,11 +76,24 @@ class Job:
         )
 
     def send(self, signum: int) -> None:
-        """Send SIGTERM or SIGKILL to every process, and another signal to the command's group."""
-        self._record_signal(signum)
-        others = self.process_ids() if signum in (signal.SIGTERM, signal.SIGKILL) else []
+        """Send SIGTERM or SIGKILL to the whole job, and another signal to the command's group."""
         if signum == signal.SIGTERM:
-            others = _without_nested_jobs(others)
+            self._send_sigterm(math.inf)
+        else:
+            self._send_with_group(signum, self.process_ids() if signum == signal.SIGKILL else [])
+
+    def _send_sigterm(self, grace_s: float) -> None:
+        pids = self.own_process_ids()
+        self._spared = SparedWorkers(pids, grace_s)
+        if self._spared.pids:
+            self._record_signal(signal.SIGTERM)
+            _send_each(signal.SIGTERM, (pid for pid in pids if pid not in self._spared.pids))
+        else:
+            self._send_with_group(signal.SIGTERM, pids)
+
+    def _send_with_group(self, signum: int, others: Iterable[int]) -> None:
+        """Signal the command's group, which includes a process that is just starting, and some others."""
+        self._record_signal(signum)
         is_key = signum in terminal.KEY_SIGNALS
         with (
             self._terminal.not_relaying() if is_key else nullcontext(),
@@ -92,10 +105,13 @@ class Job:
                 if os.getpgid(pid) != self._pid:
                     os.kill(pid, signum)
 
-    def terminate(self) -> None:
-        """Send SIGTERM only once, because many programs skip their cleanup on a second one."""
+    def terminate(self, grace_s: float) -> None:
+        """Send SIGTERM only once, because many programs skip their cleanup on a second one.
+
+        `grace_s` is the time until SIGKILL.
+        """
         if not self._is_stopping:
-            self.send(signal.SIGTERM)
+            self._send_sigterm(grace_s)
 
     def set_timeout(self, seconds: float) -> None:
         """Have the job killed unless this is called again in time."""
@@ -113,6 +129,9 @@ class Job:
         if not self._has_reaper and self.exit_code is None:  # Someone killed the reaper.
             self.send(signal.SIGKILL)
             self.exit_code = SIGNAL_EXIT_BASE + signal.SIGKILL
+            self._was_killed = True
+        if due := self._spared.pop_due():
+            _send_each(signal.SIGTERM, due.intersection(self.process_ids()))
         stop_signal = self._stop_signal or self._terminal.find_ignored_access()
         self._stop_signal = 0
         if stop_signal and self.exit_code is None:
@@ -125,10 +144,19 @@ class Job:
             return host.descendants(self._reaper.pid)
         return host.descendants(self._pid) if self.exit_code is None else []
 
+    def own_process_ids(self) -> list[int]:
+        """Leave out the jobs of nested `run` commands, which signal and watch those themselves."""
+        pids = self.process_ids()
+        reapers = (pid for pid in pids if reaper.__name__ in host.command_line(pid))
+        nested = {pid for each in reapers for pid in host.descendants(each)}
+        return [pid for pid in pids if pid not in nested]
+
     def close(self) -> None:
         """Kill whatever is left, and take the terminal back."""
         self._close_pipes()
         self._record_signal(self._terminal.flush_keys())
+        if self._was_killed:  # A shell would do this, but it sees only an exit code.
+            self._terminal.restore_modes()
         self._terminal.close()
         self._watchdog.communicate()
 
@@ -175,8 +203,8 @@ class Job:
         self._record_signal(self._terminal.flush_keys())  # The command may have handled this key.
         code = os.waitstatus_to_exitcode(status)
         self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-        self.exit_signal = max(0, -code)
-        self.has_unhandled_sigint = self.exit_signal == signal.SIGINT
+        self._was_killed = code < 0 or self._is_stopping  # A launcher may exit with a code instead.
+        self.has_unhandled_sigint = code == -signal.SIGINT
         self.is_interrupted &= self._is_stopping or code != 0
 
     def _on_stop(self, signum: int) -> None:
@@ -222,8 +250,7 @@ def _start_reaper(
             os.close(descriptor)
 
 
-def _without_nested_jobs(pids: Sequence[int]) -> list[int]:
-    """Leave out the jobs of nested `run` commands, which forward the signal themselves."""
-    reapers = (pid for pid in pids if reaper.__name__ in host.command_line(pid))
-    nested = {pid for each in reapers for pid in host.descendants(each)}
-    return [pid for pid in pids if pid not in nested]
+def _send_each(signum: int, pids: Iterable[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signum)

@@ -16,6 +16,8 @@ from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from raftalloc.cli.job.process import Job
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
@@ -77,7 +79,7 @@ class Supervisor:
                     if job.exit_code is None or has_helpers:
                         self.stopped_because = notice
                         self.was_preempted = bool(self._describe_preemption())
-                    job.terminate()
+                    job.terminate(self._grace_s())
                     notify(f"{notice}; stopping the command")
                     self._advise_on_outage()
                 elif job.exit_code is not None and kill_at == math.inf:
@@ -134,10 +136,18 @@ class Supervisor:
         """Return the time until the allocation's known end, which an extension or a reservation can move."""
         if self._is_riding_out and self._allocation.end_imposed and not self._allocation.preempt_at:
             return math.inf  # Such an end needs a notice first, and may be lifted.
-        ends_at = self._allocation.ends_at
-        if ends_at is None or self._granted_at is None:
+        return self._seconds_until(self._allocation.ends_at)
+
+    def _grace_s(self) -> float:
+        """Return the time from a SIGTERM that is sent now until SIGKILL."""
+        if self._loss:
+            return KILL_DELAY_S
+        return min(self._seconds_left(), self._seconds_until(self._allocation.preempt_at))
+
+    def _seconds_until(self, moment: datetime | None) -> float:
+        if moment is None or self._granted_at is None:
             return math.inf
-        return (ends_at - self._granted_at).total_seconds() - (loop_time() - self._started)
+        return (moment - self._granted_at).total_seconds() - (loop_time() - self._started)
 
     def seconds_covered(self) -> float:
         """Return how long the job may go on if this process is suspended now."""
@@ -186,7 +196,7 @@ def _explain_wait(job: Job) -> None:
 def _stop_leftovers(job: Job) -> None:
     """Stop the processes that outlive the command, and name them unless the caller asked for the stop."""
     names = "" if job.is_interrupted else _name_processes(job)
-    job.terminate()
+    job.terminate(LEFTOVER_GRACE_S)
     if names:
         notify(
             f"warning: stopping {names}, still running {LEFTOVER_GRACE_S:g} s "

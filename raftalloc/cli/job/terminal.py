@@ -9,14 +9,16 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import termios
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.agent import host
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from io import FileIO
 
 ACCESS_SIGNALS: Final = (signal.SIGTTIN, signal.SIGTTOU)
 """The kernel sends these to a background group that uses the terminal."""
@@ -25,8 +27,6 @@ _KEY_LISTENER: Final = (
     "trap '' HUP TERM USR1 USR2 TSTP TTIN TTOU; trap 'exit 2' INT; trap 'exit 3' QUIT; echo; read _"
 )
 """Joins the job's group, and exits with the number of the first of `KEY_SIGNALS` that the group gets."""
-_IGNORED: Final = b"\nSigIgn:"
-_PENDING: Final = b"\nShdPnd:"
 
 
 class SharedTerminal:
@@ -35,18 +35,19 @@ class SharedTerminal:
     def __init__(self, job_group: int) -> None:
         self._job_group = job_group
         self._listener: subprocess.Popen[bytes] | None = None
+        self._modes: list[Any] = []
         self._probe = None if _foreground() is None else _start_probe(job_group)
-        if self._probe and signal.SIGTTIN in _read_signals(job_group, _IGNORED):
+        if self._probe and signal.SIGTTIN in _survived_signals(job_group):
             os.killpg(job_group, signal.SIGCONT)  # Repeat an access that came before the probe.
 
     def find_ignored_access(self) -> int:
         """Return an access signal that stopped the command's children but not the command, or 0.
 
-        `timeout`, for example, ignores these signals.
+        For example, `timeout` ignores these signals, and `pixi run` catches them.
         """
-        pending = _read_signals(self._probe.pid, _PENDING) if self._probe else set()
+        pending = host.process_signals(self._probe.pid, "ShdPnd") if self._probe else set()
         for signum in pending.intersection(ACCESS_SIGNALS):
-            if signum in _read_signals(self._job_group, _IGNORED):
+            if signum in _survived_signals(self._job_group):
                 return signum
         return 0
 
@@ -54,6 +55,7 @@ class SharedTerminal:
         """Put the job in the foreground, unless its caller is in the background."""
         if not _is_caller_in_foreground():
             return False
+        self._modes = self._modes or _read_modes()
         self._listen()
         for signum in ACCESS_SIGNALS:
             signal.signal(signum, self._on_caller_access)
@@ -66,6 +68,12 @@ class SharedTerminal:
         if is_lent:
             _set_foreground(os.getpgrp())
         return is_lent
+
+    def restore_modes(self) -> None:
+        """Undo the job's changes to the terminal, such as to its echo, unless another group now uses it."""
+        if self._modes and self.take_back():
+            with suppress(OSError, termios.error), _open_terminal() as terminal:
+                termios.tcsetattr(terminal, termios.TCSANOW, self._modes)
 
     def relay_keys(self) -> int:
         """Pass a Ctrl-C that reached only the job on to the caller, and return its signal or 0."""
@@ -102,7 +110,7 @@ class SharedTerminal:
         """Return whether the command does job control, so that its keys would not reach a caller."""
         if signal.getsignal(signal.SIGTSTP) == signal.SIG_IGN:  # Any command inherits that.
             return False
-        return {signal.SIGTSTP, signal.SIGTTOU} <= _read_signals(self._job_group, _IGNORED)
+        return {signal.SIGTSTP, signal.SIGTTOU} <= host.process_signals(self._job_group, "SigIgn")
 
     def _listen(self) -> None:
         if self._listener is not None:
@@ -203,13 +211,9 @@ def _start_probe(group: int) -> subprocess.Popen[bytes] | None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _read_signals(pid: int, field: bytes) -> set[int]:
-    """Return a set of signals from a process's status. Without Linux, it is empty."""
-    with suppress(OSError, IndexError):
-        status = Path(f"/proc/{pid}/status").read_bytes()
-        mask = int(status.partition(field)[2].split()[0], 16)
-        return {bit + 1 for bit in range(mask.bit_length()) if mask & (1 << bit)}
-    return set()
+def _survived_signals(pid: int) -> set[int]:
+    """Return the signals that neither stop nor end a process."""
+    return host.process_signals(pid, "SigIgn", "SigCgt", "SigBlk")
 
 
 def _send_with_action(pid: int, signum: int, own_action: signal.Handlers) -> None:
@@ -218,14 +222,24 @@ def _send_with_action(pid: int, signum: int, own_action: signal.Handlers) -> Non
     signal.signal(signum, handler)
 
 
+def _open_terminal() -> FileIO:
+    return Path("/dev/tty").open("rb", buffering=0)
+
+
+def _read_modes() -> list[Any]:
+    with suppress(OSError, termios.error), _open_terminal() as terminal:
+        return termios.tcgetattr(terminal)
+    return []
+
+
 def _foreground() -> int | None:
-    with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
+    with suppress(OSError), _open_terminal() as terminal:
         return os.tcgetpgrp(terminal.fileno())
     return None
 
 
 def _set_foreground(group: int) -> None:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
-    with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
+    with suppress(OSError), _open_terminal() as terminal:
         os.tcsetpgrp(terminal.fileno(), group)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -23,6 +23,7 @@ REPORT_TIMEOUT_S: Final = 2.0
 CPU_WINDOW_S: Final = 3.0
 CPU_TOLERANCE: Final = 1.25
 """A job overuses its cores if its mean over a window exceeds them by this factor."""
+CARD_CHECK_S: Final = 3.0
 _GIB: Final = 1 << 30
 
 
@@ -55,6 +56,22 @@ class UseMeter:
             self._check_overuse()
             if self._window_s >= REPORT_S:
                 await self._report()
+
+    async def watch_cards(self, visible_devices: str) -> None:
+        """Warn once if the job computes on a card that is not among `visible_devices`."""
+
+        def find_cards() -> list[str]:
+            return devices.other_cards_in_use(self._job.own_process_ids(), visible_devices)
+
+        numbers: list[str] = []
+        delay_s = SAMPLE_S
+        while not numbers:
+            await asyncio.sleep(delay_s)
+            numbers = await asyncio.to_thread(find_cards)
+            delay_s = CARD_CHECK_S
+        excess = f"GPU {', '.join(numbers)}, which allocation {self._allocation.id} does not hold"
+        remedy = "do not set CUDA_VISIBLE_DEVICES in the job"
+        self._warn("gpu", excess, remedy if visible_devices else f"request gpu=1, and {remedy}")
 
     async def finish(self) -> None:
         """Report the rest. A job that ended before its first sample reports nothing."""

@@ -15,7 +15,8 @@ AGENT_ID: Final = "RAFTALLOC_AGENT_ID"
 AGENT_TYPE: Final = "RAFTALLOC_AGENT_TYPE"
 WORKFLOW_ID: Final = "RAFTALLOC_WORKFLOW_ID"
 _NODE_ID: Final = "RAFTALLOC_NODE_ID"
-_DEVICES: Final = "CUDA_VISIBLE_DEVICES"
+DEVICES: Final = "CUDA_VISIBLE_DEVICES"
+GPU_INDICES: Final = "RAFTALLOC_GPU_INDICES"
 _DEFAULT_THREADS: Final = "RAFTALLOC_GRANTED_THREADS"
 _OPENMP_THREADS: Final = "OMP_NUM_THREADS"
 _THREAD_COUNTS: Final = (
@@ -48,7 +49,8 @@ def job_variables(
     own = f"{allocation.id}:{allocation.fencing_token}"
     environment = amount_variables(allocation) | suppliers
     environment |= {
-        _DEVICES: devices or inherited(_DEVICES),
+        DEVICES: devices or inherited(DEVICES),
+        GPU_INDICES: ",".join(card.index for card in allocation.gpus) or inherited(GPU_INDICES),
         AGENT_ID: allocation.agent_id,
         AGENT_TYPE: allocation.agent_type,
         WORKFLOW_ID: allocation.workflow_id,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.agent.devices import cuda_visible_devices
+from raftalloc.agent.devices import card_numbers, cuda_visible_devices
 from raftalloc.agent.machine import discover
 from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
 from raftalloc.api.machine_identity import shares_hardware
@@ -32,6 +32,8 @@ from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_reque
 from raftalloc.client.handles.environment import (
     AGENT_ID,
     AGENT_TYPE,
+    DEVICES,
+    GPU_INDICES,
     WORKFLOW_ID,
     build_environment,
     inherited,
@@ -142,8 +144,9 @@ def run(
 
     Sets CUDA_VISIBLE_DEVICES, RAFTALLOC_GRANTED_CPU and so on, and thread counts
     such as OMP_NUM_THREADS. Renews the lease (default 30s) and forwards signals.
-    The command and all its descendants get SIGTERM on preemption, and SIGKILL
-    once the allocation has ended. Their use is reported for `raftalloc analyze
+    The command and its descendants get SIGTERM on preemption, and SIGKILL once
+    the allocation has ended. A Python program that handles SIGTERM keeps its
+    workers meanwhile. The job's use is reported for `raftalloc analyze
     efficiency`, and overuse gives a warning.
 
     Exits with the command's exit code, 128+N if signal N ended it, 126 if it
@@ -205,6 +208,7 @@ class _Runner:
         self._hostname = options.hostname or os.uname().nodename
         self._job: Job | None = None
         self._early_signal = 0
+        self._host_offers_gpus = False
 
     async def run(self, client: Client) -> int:
         session = Session(client, timeout=self._connection.timeout, urgent=True)
@@ -245,16 +249,21 @@ class _Runner:
         self._handle_signals(_OTHER_SIGNALS)
         restore_locale()
         environment = build_environment(allocation, devices, suppliers)
+        if devices:
+            environment[GPU_INDICES] = card_numbers(allocation.gpus, devices)
         try:
             job = self._job = Job(self._command, environment, supervisor.seconds_covered())
         except OSError as error:
             raise _start_failure(self._connection, self._command[0], error.errno or 0) from error
         meter = UseMeter(job, allocation, devices, enforce=self._options.enforce)
-        metering = asyncio.create_task(meter.watch())
+        watchers = [asyncio.create_task(meter.watch())]
+        if self._host_offers_gpus:
+            watchers.append(asyncio.create_task(meter.watch_cards(environment[DEVICES])))
         try:
             await supervisor.run(job)
         finally:
-            metering.cancel()
+            for watcher in watchers:
+                watcher.cancel()
             job.close()
         await meter.finish()
         assert job.exit_code is not None
@@ -284,6 +293,7 @@ class _Runner:
         except Rejected as error:
             check_host_size(self._request, error)
             raise
+        self._host_offers_gpus = any(node.devices for node in nodes.values())
         devices = ""
         if allocation.node_id:
             if allocation.node_id not in nodes:  # It was registered during the wait.

@@ -320,10 +320,11 @@ class TestProcess:
         assert start("memory=400Mi --enforce", python(forks)).wait() == 0
 
     def test_nested_job_keeps_gpus_and_agent_and_names_a_deadlock(self, start, cluster):
-        show = nested(cluster, "api_quota=10 -- printenv CUDA_VISIBLE_DEVICES RAFTALLOC_AGENT_ID")
+        names = "CUDA_VISIBLE_DEVICES RAFTALLOC_GPU_INDICES RAFTALLOC_AGENT_ID"
+        show = nested(cluster, f"api_quota=10 -- printenv {names}")
         stuck = nested(cluster, "cpu=1 --wait 1h -- true")
         process = start("cpu=4 gpu=2 -a train", f"{show}; {stuck} 2>&1")
         printed = process.stdout.read()
-        assert printed.startswith("40,41\ntrain\n")
+        assert printed.startswith("40,41\n40,41\ntrain\n")
         assert "deadlock" in printed
         assert process.wait() == 1

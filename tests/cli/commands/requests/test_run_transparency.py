@@ -10,13 +10,17 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pexpect
+import psutil
 import pytest
 
 from raftalloc import SyncResourceManager
 from tests.doc_examples import ROOT, find_example
+from tests.manager.fleet import until_pending
+from tests.marks import skip_or_fail
 from tests.single_replica import single_replica
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
@@ -60,6 +64,33 @@ head -1 </dev/tty >answer$1
 MAKE = "make -sj2"
 XARGS = "echo 1 2 | xargs -n1 -P2 $RUN sh step"
 PROMPT = "ready>"
+SAVING = "python saving_programs.py"
+# Without `run`, these get SIGTERM as from `kill`.
+PROGRAMS = {
+    "fork pool": f"{SAVING} pool fork",
+    "forkserver pool": f"{SAVING} pool forkserver",
+    "spawn pool": f"{SAVING} pool spawn",
+    "joblib pool": f"{SAVING} joblib_pool",
+    "inherited handler": f"{SAVING} inherited_handler",
+    "abandoned worker": f"{SAVING} abandoned_worker",
+    "data loader": f"{SAVING} data_loader",
+    "gunicorn": "gunicorn -c saving_programs.py -b unix:socket saving_programs:web_app",
+}
+# These do not forward the signal, so without `run` their whole group gets it.
+LAUNCHERS = {
+    "shell": f"sh -c '{SAVING} single; true'",
+    "subshell of a trap": f"bash -c 'trap : TERM; ({SAVING} single; echo next >>saved) & wait; wait'",
+    "launcher without a handler": f"{SAVING} rank spawn",
+    "forking launcher with a handler": f"{SAVING} rank_of_a_handler fork",
+    "spawning launcher with a handler": f"{SAVING} rank_of_a_handler spawn",
+    "driver with a handler": f"{SAVING} driver",
+}
+STOPPED_IN_CI = (
+    "forkserver pool",
+    "abandoned worker",
+    "subshell of a trap",
+    "forking launcher with a handler",
+)
 
 
 def heavy(*values):
@@ -78,6 +109,7 @@ def manager(cluster):
         manager.register_node(
             "here", {"cpu": 4}, devices=["T4"] * 2, attributes={"hostname": os.uname().nodename}
         )
+        manager.set_queue(preemption="lower_priority", grace="1h", min_run=0)
         yield manager
 
 
@@ -124,6 +156,75 @@ def test_command_gives_the_same_result(name, has_terminal, environment, tmp_path
     plain = observe(COMMANDS[name], tmp_path / "work", environment | {"RUN": ""}, has_terminal)
     wrapped = observe(COMMANDS[name], tmp_path / "work", environment, has_terminal)
     assert wrapped == plain
+
+
+@contextmanager
+def started(command, directory, environment):
+    """Start one of the saving programs, and yield its processes once it is ready, the first one first."""
+    directory.mkdir(exist_ok=True)
+    shutil.copy(Path(__file__).with_name("saving_programs.py"), directory)
+    first = psutil.Popen(
+        shlex.split(command), cwd=directory, env=environment, start_new_session=True
+    )
+    try:
+        asyncio.run(until((directory / "ready").exists))
+        yield [first, *first.children(recursive=True)]
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(first.pid, signal.SIGKILL)
+        first.wait()
+
+
+def preempt(manager):
+    return manager.acquire(cpu=4, gpu=2, agent_id="urgent", priority="high", wait="2h")
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in STOPPED_IN_CI else heavy(name) for name in PROGRAMS | LAUNCHERS]
+)
+def test_preempted_program_saves_the_same(name, environment, manager, tmp_path):
+    command = (PROGRAMS | LAUNCHERS)[name]
+    if not shutil.which(command.split()[0], path=environment["PATH"]):
+        skip_or_fail(f"{name} is not installed")
+    plain, wrapped = tmp_path / "plain", tmp_path / "wrapped"
+    with started(command, plain, environment) as processes:
+        (os.kill if name in PROGRAMS else os.killpg)(processes[0].pid, signal.SIGTERM)
+        processes[0].wait()
+        asyncio.run(until(lambda: (plain / "saved").exists() and (plain / "saved").read_text()))
+    with started(f"{environment['RUN']} {command}", wrapped, environment) as (runner, *job):
+        with preempt(manager):
+            assert [process for process in job if process.is_running()] == []
+        runner.wait()
+    assert (wrapped / "saved").read_text() == (plain / "saved").read_text()
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("runs", ["{RUN}", "{RUN} {RUN}"])
+def test_program_keeps_its_pool_when_run_is_terminated(runs, environment, tmp_path):
+    command = f"{runs.format(**environment)} {PROGRAMS['fork pool']}"
+    with started(command, tmp_path, environment) as (runner, *_):
+        runner.terminate()
+        assert runner.wait() == 0
+    assert (tmp_path / "saved").read_text() == "[True, True]\n[1, 2]\n"
+
+
+@pytest.mark.heavy
+def test_terminated_run_ends_although_the_program_waits_for_a_worker(environment, tmp_path):
+    command = f"{environment['RUN']} {SAVING} waits_for_worker"
+    with started(command, tmp_path, environment) as (runner, *_):
+        runner.terminate()
+        assert runner.wait() == 0
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("program", ["rank_of_a_handler fork", "waits_for_worker"])
+def test_program_that_waits_for_a_worker_saves_within_a_short_notice(
+    program, environment, tmp_path
+):
+    command = f"raftalloc run cpu=1 --duration 10s --notice 4s -- {SAVING} {program}"
+    with started(command, tmp_path, environment) as (runner, *_):
+        assert runner.wait() == 0
+    assert (tmp_path / "saved").read_text() == "after 1 signal\n"
 
 
 @pytest.fixture(params=[heavy("plain"), "wrapped"])
@@ -220,6 +321,31 @@ def test_job_reads_the_terminal_although_stop_signals_are_ignored(shell, command
     shell.expect(PROMPT)
 
 
+def test_job_reads_the_terminal_although_its_launcher_catches_stop_signals(shell):
+    launcher = "import os, signal, sys; signal.signal(signal.SIGTTIN, lambda *_: None); os.system(sys.argv[1])"
+    shell.sendline(f"$RUN python -c '{launcher}' 'sleep .3; read word; echo got-$word'")
+    shell.sendline("answer")
+    shell.expect("got-answer")
+    shell.expect(PROMPT)
+
+
+@pytest.mark.parametrize(("end", "mode"), [("kill $$", b" echo "), heavy("exit", b" -echo ")])
+def test_terminal_modes_are_restored_only_after_a_signal(shell, end, mode):
+    shell.sendline(f"$RUN sh -c 'stty -echo; {end}'")
+    shell.expect(PROMPT)
+    shell.sendline("stty -a")
+    shell.expect(r" -?echo ")
+    assert shell.after == mode
+
+
+@pytest.mark.heavy
+def test_terminal_modes_are_restored_if_a_launcher_turns_sigterm_into_a_code(shell):
+    job = 'trap "exit 143" TERM; stty -echo; while :; do sleep .05; done'
+    shell.sendline(f"raftalloc run cpu=1 --duration 1h --notice 3597s -- sh -c '{job}'")
+    shell.expect(PROMPT)
+    assert shell.getecho()
+
+
 @pytest.mark.parametrize("inner", ["bash --norc", heavy("sh")])
 def test_ctrl_c_in_an_interactive_shell_spares_its_caller(shell, inner):
     shell.sendline(rf"""sh -c "$RUN env PS1=in'ner>' {inner}; echo status \$?" """)
@@ -266,6 +392,35 @@ class TestGuide:
         command = find_example(GUIDE, "bash", "sweep.py")
         assert bash(command) == "1 1\n"
         assert bash(command.removeprefix("OMP_NUM_THREADS=1")) == "2 2\n"
+
+    def test_loop_resumes_a_preempted_job(self, environment, manager, tmp_path):
+        (tmp_path / "train.py").write_text(
+            "import os, saving_programs\n"
+            "print('resumed') if os.path.exists('saved') else saving_programs.pool('fork')"
+        )
+        loop = shlex.join(["bash", "-c", find_example(GUIDE, "bash", "while")])
+        with started(loop, tmp_path, environment) as (script, *_):
+            preempt(manager).release()
+            script.wait()
+        assert (tmp_path / "train.log").read_text().endswith("waiting to resume\nresumed\n")
+
+    def test_launcher_gets_card_numbers(self, bash):
+        command = find_example(GUIDE, "bash", "deepspeed")
+        assert (
+            bash(command.replace("deepspeed train.py", "printenv CUDA_VISIBLE_DEVICES")) == "0,1\n"
+        )
+
+    def test_stopped_sweep_starts_no_more_trials(self, bash, environment, manager, tmp_path):
+        trial = "raftalloc run gpu=2 --wait 1h --workflow lr-0.1 --"
+        with started(f"{trial} {SAVING} single", tmp_path, environment) as (running, *_):
+            waiting = subprocess.Popen(
+                [*trial.split(), "touch", "next"], cwd=tmp_path, env=environment
+            )
+            manager.run(until_pending(manager.asynchronous, "cli"))
+            bash(find_example(GUIDE, "bash", "allocation cancel"))
+            running.wait()
+        assert waiting.wait() == 1
+        assert not (tmp_path / "next").exists()
 
     def test_xdist_workers_get_different_cards(self, bash, tmp_path):
         (tmp_path / "conftest.py").write_text(find_example(GUIDE, "python", "def device"))

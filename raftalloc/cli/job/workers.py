@@ -1,0 +1,88 @@
+"""Hold SIGTERM back from the workers of a Python program that handles it, so that it can save first.
+
+A worker is a fork of the program, or a process that multiprocessing or joblib has started for it. Any other
+subprocess may be a program that has its own work to save.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.agent import host
+from raftalloc.client.rpc.retry import loop_time
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_MARGIN_S: Final = 5.0
+_DEFAULT_GRACE_S: Final = 30.0
+"""Stands in for the grace period if no SIGKILL is due, as after a plain `kill`."""
+_WORKER_ARGUMENTS: Final = (
+    "from multiprocessing.spawn ",
+    "from multiprocessing.forkserver ",
+    "joblib.externals.loky.",
+)
+_DATA_LOADER: Final = "pt_data_worker"
+"""The name of a PyTorch DataLoader's worker, whose handler only ends it."""
+
+
+class SparedWorkers:
+    """The workers that have not yet been sent SIGTERM. Create it before any process is signalled.
+
+    A worker is spared until its program exits, but a program may also be waiting for its workers to end. So a worker
+    with a handler, which may have to save, is signalled early in the grace period, and one without is signalled late.
+    No program waits for a data loader.
+    """
+
+    def __init__(self, pids: Sequence[int] = (), grace_s: float = math.inf) -> None:
+        # Read once, because a handler may restore the default action before it saves.
+        self._programs = {pid for pid in pids if _handles_sigterm(pid) and _is_python(pid)}
+        grace_s = _DEFAULT_GRACE_S if grace_s == math.inf else grace_s
+        margin_s = min(_MARGIN_S, grace_s / 2)
+        self._early_at = loop_time() + margin_s
+        self._late_at = loop_time() + grace_s - margin_s
+        self.pids = set(filter(self._has_program, pids))
+
+    def pop_due(self) -> set[int]:
+        """Remove and return the workers that must now be signalled, and those that have exited."""
+        due = set(filter(self._is_due, self.pids))
+        self.pids -= due
+        return due
+
+    def _is_due(self, pid: int) -> bool:
+        if not self._has_program(pid):
+            return True
+        if _is_data_loader(pid) or _is_data_loader(host.parent_id(pid)):
+            return False
+        return loop_time() >= (self._early_at if _handles_sigterm(pid) else self._late_at)
+
+    def _has_program(self, pid: int) -> bool:
+        """Return whether the process works for a living program, perhaps through a fork server."""
+        while _is_worker(pid):
+            pid = host.parent_id(pid)
+            if pid in self._programs:
+                return True
+        return False
+
+
+def _is_worker(pid: int) -> bool:
+    return (
+        host.is_fork(pid)
+        or any(word.startswith(_WORKER_ARGUMENTS) for word in host.command_line(pid))
+        or _is_data_loader(host.parent_id(pid))  # A decoder such as ffmpeg.
+    )
+
+
+def _is_data_loader(pid: int) -> bool:
+    return host.process_name(pid) == _DATA_LOADER
+
+
+def _handles_sigterm(pid: int) -> bool:
+    return signal.SIGTERM in host.process_signals(pid, "SigCgt")
+
+
+def _is_python(pid: int) -> bool:
+    # Other forks keep the signal. Those of a shell would go on to the script's next command.
+    return host.executable_name(pid).startswith(("python", "pypy"))
