@@ -92,6 +92,7 @@ prometheus:
 # `raftalloc kubernetes`: node discovery, pod scheduling and ResourceQuotas.
 controller:
   enabled: true
+  # One instance acts, and the others stand by.
   replicas: 1
   args: []
   env: []

@@ -11,6 +11,7 @@ allocation is *unmanaged*. Before rules version 3 an allocation cannot follow it
 Start with `scheduling.scheduler`. A package imports only from lower rows:
 
     scheduling   the reconcilers of pods, groups and nodes
+    election     the Lease, under which one instance acts at a time
     workloads    gang formation, requeueing and the handling of Jobs
     placement    requests, node affinity and preemption, in cooperation with kube-scheduler
     caches       local copies of the Kubernetes objects and the allocations

@@ -315,6 +315,7 @@ def test_two_controllers_grant_each_pod_once_through_a_failover_and_a_kill(site)
     eventually(lambda: len(site.placed()) == 40)
     site.await_agreement(40)
     site.remove(*list(site.placed())[:20])
+    system.controllers.reverse()  # The first one holds the Lease.
     system.kill_controller()
     site.await_agreement(40)
     granted = site.logged("Granted")

@@ -2,9 +2,10 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 
 import httpx2
 from prometheus_client.parser import text_string_to_metric_families
@@ -13,6 +14,8 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
+from raftalloc.integrations.kubernetes.apiserver.api import Api, ApiError
+from raftalloc.integrations.kubernetes.election.lease import LEASES
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
@@ -21,6 +24,7 @@ from tools.support.kubernetes.plane import eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 GATES = [{"name": GATE}]
+_ACQUIRED = re.compile(r"lease acquired.* identity=(\S+) lease=(\S+)/(\S+)")
 
 
 class Controller:
@@ -28,6 +32,7 @@ class Controller:
 
     def __init__(self, kubeconfig, cluster, tls, arguments, source=None):
         (port,) = free_ports(1)
+        self._kubeconfig = kubeconfig
         self.log = cluster.directory / f"controller-{port}.log"
         self._http = httpx2.Client(base_url=f"http://{HOST}:{port}", trust_env=False, timeout=30)
         environment = {
@@ -60,6 +65,17 @@ class Controller:
         self.process.wait()
         self._http.close()
 
+    async def free_lease(self):
+        """Release the Lease of a killed controller, so that a test need not wait for it to expire."""
+        for identity, namespace, name in set(_ACQUIRED.findall(self.log.read_text())):
+            async with aclosing(Api(self._kubeconfig)) as api:
+                path = LEASES.path(namespace, name)
+                with suppress(ApiError):
+                    lease = await api.get(path)
+                    if lease and lease["spec"]["holderIdentity"] == identity:
+                        lease["spec"]["holderIdentity"] = ""
+                        await api.replace(path, lease)
+
 
 class Deployment:
     """Three replicas with TLS, an administrator's client, and the running controllers."""
@@ -82,7 +98,9 @@ class Deployment:
         return controller
 
     def kill_controller(self):
-        self.controllers.pop().kill()
+        controller = self.controllers.pop()
+        controller.kill()
+        self.run(controller.free_lease())
 
     def allocations(self, namespace=""):
         """Return the live allocations and pending requests."""

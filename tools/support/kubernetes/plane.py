@@ -155,15 +155,16 @@ class ControlPlane:
         for name in reversed(list(self.processes)):
             self.kill(name)
 
-    def write_kubeconfig(self, name, token, server=None):
+    def write_kubeconfig(self, name, token, server=None, namespace=""):
         authority = base64.b64encode((self.directory / "ca.pem").read_bytes()).decode()
         cluster = {"server": server or self.url, "certificate-authority-data": authority}
+        context = {"cluster": "test", "user": "test", "namespace": namespace}
         config = {
             "apiVersion": "v1",
             "kind": "Config",
             "clusters": [{"name": "test", "cluster": cluster}],
             "users": [{"name": "test", "user": {"token": token}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "contexts": [{"name": "test", "context": context}],
             "current-context": "test",
         }
         path = self.directory / f"{name}.kubeconfig"
@@ -176,7 +177,7 @@ class ControlPlane:
 
     def service_account_kubeconfig(self, namespace, name):
         token = self.service_account_token(namespace, name)
-        return self.write_kubeconfig(f"{namespace}-{name}", token)
+        return self.write_kubeconfig(f"{namespace}-{name}", token, namespace=namespace)
 
     def run(self, program, *arguments, stdin=None):
         """Run kubectl or helm as an administrator, and return its output."""

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import math
 from contextlib import aclosing
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftalloc.cli.arguments import parse_resources, seconds_parser
-from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.connection import Connection, cluster_command, open_client
 from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.listening import ProbeAddress, parse_probe_address
 from raftalloc.cli.metrics_options import MetricsOptions
 from raftalloc.cli.signals import run_until_signal
+from raftalloc.client.client import Client, observe_calls
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
-from raftalloc.errors import InvalidRequest
-from raftalloc.integrations.kubernetes.runtime.controller import Component, run_components
+from raftalloc.errors import InvalidRequest, Unavailable
+from raftalloc.integrations.kubernetes.runtime.controller import run_components, run_together
 from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
 from raftalloc.telemetry import logs
 
 if TYPE_CHECKING:
-    from raftalloc.client.client import Client
+    from collections.abc import Callable, Coroutine
 
 Kubeconfig = Annotated[
     Path | None,
@@ -72,11 +74,12 @@ def kubernetes(
     A pod with the scheduling gate raftalloc.io/allocation waits until its resources are granted.
     So does a suspended Job with the label raftalloc.io/queue.
     The namespace label raftalloc.io/quota-owner keeps ResourceQuotas and quotas in step.
-    The controller keeps no state, and several can run side by side. Runs until Ctrl-C or SIGTERM.
+    The controller keeps no state, and a Lease lets one instance act at a time. Runs until Ctrl-C or SIGTERM.
     """
     with needs_extra("kubernetes", "kubernetes", "lightkube", "httpx2", "msgspec"):
         from raftalloc.integrations.kubernetes.apiserver.api import Api
         from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+        from raftalloc.integrations.kubernetes.election.lease import Election, lease_name
         from raftalloc.integrations.kubernetes.metrics.server import MetricsServer
         from raftalloc.integrations.kubernetes.quotas.sync import QuotaSync
         from raftalloc.integrations.kubernetes.scheduling.component import (
@@ -90,10 +93,18 @@ def kubernetes(
     certificate = metrics.load_certificate()
     logs.configure("info", "json" if connection.as_json else "console")
 
-    async def run(client: Client) -> None:
-        async with aclosing(Api(kubeconfig)) as api:
-            cluster = await identify_cluster(api)
-            await client.usage.utilization()
+    async def act(election: Election, probes: Probes, cluster: str) -> None:
+        """Start with new caches and connections, so that nothing outlives a lost Lease."""
+
+        def check_lease(_method: str) -> None:
+            if not election.may_act():
+                raise Unavailable("not sent: this instance has stopped acting")
+
+        async with (
+            aclosing(Api(kubeconfig, election.may_act)) as api,
+            open_client(connection) as client,
+        ):
+            observe_calls(client, check_lease)
             recorder = Recorder(api)
             scheduling = Scheduling(
                 client,
@@ -104,19 +115,26 @@ def kubernetes(
                 ready_timeout=ready_timeout or math.inf,
                 headroom=amounts,
             )
-            components: list[Component] = [
-                recorder,
-                scheduling,
-                QuotaSync(scheduling.view, recorder),
+            with probes.reporting(scheduling):
+                await run_components([recorder, scheduling, QuotaSync(scheduling.view, recorder)])
+
+    async def run(client: Client) -> None:
+        async with aclosing(Api(kubeconfig)) as api:
+            cluster = await identify_cluster(api)
+            await client.usage.utilization()
+            election = Election(api, lease_name((await client.admin.status()).cluster_id))
+            probes = Probes(lambda: election.problem)
+            parts: list[Callable[[], Coroutine[None, None, None]]] = [
+                partial(election.run, partial(act, election, probes, cluster))
             ]
             if address:
-                components.append(Probes(scheduling, address.host, address.port))
+                parts.append(partial(probes.serve, address.host, address.port))
             if certificate:
                 listen = metrics.metrics_host, metrics.metrics_port
-                components.append(MetricsServer(api, client, certificate, *listen, cluster=cluster))
+                parts.append(MetricsServer(api, client, certificate, *listen, cluster=cluster).run)
             refreeze_gc()
             pace_garbage_collection()
-            await run_until_signal(run_components(components))
+            await run_until_signal(run_together(parts))
 
     connection.call(run)
 

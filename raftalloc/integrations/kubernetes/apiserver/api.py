@@ -28,7 +28,7 @@ from raftalloc.integrations.kubernetes.apiserver.kubeconfig import read_current_
 from raftalloc.integrations.kubernetes.apiserver.transport import AiohttpTransport
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
     from pathlib import Path
 
 Object = dict[str, Any]
@@ -92,13 +92,20 @@ EVENTS: Final = Resource("api/v1", "events")
 class Api:
     """A connection to one API server. Methods take a `Resource.path` and raise `ApiError`."""
 
-    def __init__(self, kubeconfig: Path | None = None) -> None:
-        """Use `kubeconfig`, else KUBECONFIG, the pod's service account or ~/.kube/config."""
+    def __init__(
+        self, kubeconfig: Path | None = None, may_send: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Use `kubeconfig`, else KUBECONFIG, the pod's service account or ~/.kube/config.
+
+        Requests fail while `may_send` returns False.
+        """
+        self._may_send = may_send
         self._slots = asyncio.Semaphore(REQUESTS_MAX)
         paths = str(kubeconfig or os.environ.get("KUBECONFIG", ""))
         try:
             config, cluster = _load_config(paths)
             self.server: str = config.cluster.server
+            self.namespace: str = config.namespace.strip()
             tls = verify_cluster(config.cluster, config.user, config.abs_file)
             # Accept the CAs that kubectl does: intermediates, and those that lack the extensions
             # which Python 3.13 requires. The chain and the name are still verified.
@@ -132,6 +139,10 @@ class Api:
 
     async def create(self, path: str, body: Object) -> Object:
         return await self._write("POST", path, body, "application/json")
+
+    async def replace(self, path: str, body: Object) -> Object:
+        """Replace an object. Its `metadata.resourceVersion` is a precondition."""
+        return await self._write("PUT", path, body, "application/json")
 
     async def patch(self, path: str, body: Object) -> None:
         """Apply a strategic merge patch. `metadata.resourceVersion` in it is a precondition."""
@@ -216,6 +227,8 @@ class Api:
         return response
 
     async def _send_once(self, request: BasicRequest, *, stream: bool) -> httpx2.Response:
+        if not self._may_send():
+            raise ApiError(0, "not sent: this instance has stopped acting")
         # httpx parses a complete URL once, but a path with parameters three times.
         url = f"{self.server.rstrip('/')}/{request.url}"
         if request.params:
@@ -254,7 +267,7 @@ def _load_config(paths: str) -> tuple[Any, Object]:
     if not paths:
         with suppress(exceptions.ConfigError):
             return KubeConfig.from_service_account().get(), {}
-    cluster, user = read_current_context(paths or "~/.kube/config")
+    cluster, user, namespace = read_current_context(paths or "~/.kube/config")
     if plugin := user.get("exec"):
         # lightkube rejects credential plugins of version v1, although their token is in the same
         # field. Declare v1beta1 to lightkube, and pass the real version to the plugin, as kubectl does.
@@ -266,6 +279,8 @@ def _load_config(paths: str) -> tuple[Any, Object]:
         ]
         plugin["apiVersion"] = "client.authentication.k8s.io/v1beta1"
     config = KubeConfig.from_one(
-        cluster=msgspec.convert(cluster, Cluster), user=msgspec.convert(user, User)
+        cluster=msgspec.convert(cluster, Cluster),
+        user=msgspec.convert(user, User),
+        namespace=namespace,
     )
     return config.get(), cluster

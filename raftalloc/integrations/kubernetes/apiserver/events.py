@@ -27,7 +27,7 @@ class Recorder:
     """Writes events in the background, each at most once per `REPEAT_MS` period.
 
     An event's name has a digest of its object, reason, message and period. `_seen` has the digests of
-    this period. Another controller instance derives the same name, so the server rejects its duplicate.
+    this period. After a restart, the controller derives the same name, so the server rejects its duplicate.
     """
 
     def __init__(self, api: Api) -> None:

@@ -17,10 +17,11 @@ _FILE_KEYS: Final = ("certificate-authority", "client-certificate", "client-key"
 
 
 class Context(NamedTuple):
-    """A context's `cluster` and `user` settings, with absolute paths."""
+    """A context's `cluster` and `user` settings, with absolute paths, and its namespace or ""."""
 
     cluster: dict[str, Any]
     user: dict[str, Any]
+    namespace: str
 
 
 def read_current_context(paths: str) -> Context:
@@ -44,7 +45,8 @@ def read_current_context(paths: str) -> Context:
     cluster = find("cluster", context.get("cluster", ""))
     if "server" not in cluster:
         raise ConfigError("the current cluster has no server")
-    return Context(cluster, find("user", context["user"]) if "user" in context else {})
+    user = find("user", context["user"]) if "user" in context else {}
+    return Context(cluster, user, context.get("namespace", ""))
 
 
 def _read(file: Path) -> Any:

@@ -35,7 +35,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ExplainRequest, ExplainResponse
 from raftalloc.api.v1.queue_pb2 import QueueSettings
-from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.rejections import UNKNOWN_KIND
 from raftalloc.errors import Forbidden, InvalidRequest
@@ -61,7 +60,7 @@ if TYPE_CHECKING:
 SWEEP_SECONDS: Final = 1.0
 """The minimum time between sweeps."""
 APPROVAL_SECONDS: Final = 5.0
-"""The time within which the instance that approved a request is expected to act on it."""
+"""The time within which an approved request is expected to be submitted."""
 _PAUSE_PER_WORK: Final = 3
 """A sweep that approves nothing is followed by a pause of this many times its length."""
 _PAUSE_MAX_SECONDS: Final = 30.0
@@ -146,39 +145,22 @@ class Handover:
         """Whether they allow preemption to take back borrowed quota."""
         self._min_run_ms = 0
         self._lock = asyncio.Lock()
-        self._unapproved_since: dict[str, float] = {}
-        """When each agent was first seen with an unplaced allocation that this instance did not approve."""
         self.approvals: dict[str, Approval] = {}
         self.queue = WorkQueue("handover", self._sweep)  # Its only key is "".
 
     def watch(self, agent: str, pods: Sequence[Pod]) -> None:
         """Note that a request is pending or was rejected."""
         self._blocked[agent] = pods
-        self._unapproved_since.pop(agent, None)
         if len(self._blocked) == 1:  # With more, a sweep is already scheduled.
             self.queue.add_after("", SWEEP_SECONDS)
 
     def stop(self, agent: str) -> None:
         """Note that an agent no longer has pods that wait."""
         self._blocked.pop(agent, None)
-        self._unapproved_since.pop(agent, None)
 
     def approval_of(self, pod: Pod) -> Approval | None:
         """Return the approval of a pod's own request, or else that of its group."""
         return self.approvals.get(pod.agent) or self.approvals.get(pod.group)
-
-    def may_be_in_progress(self, agent: str, spare: Sequence[Allocation]) -> bool:
-        """Return whether another instance may be about to use these unplaced allocations.
-
-        Approvals are local to a controller instance. So a `spare` allocation (one that no pod owns)
-        without an approval is left alone for `APPROVAL_SECONDS` from the first call, not released.
-        """
-        if agent in self.approvals or not any(
-            allocation.node_id == UNPLACED for allocation in spare
-        ):
-            return False
-        first_seen = self._unapproved_since.setdefault(agent, monotonic())
-        return monotonic() < first_seen + APPROVAL_SECONDS
 
     def is_taken_by_nominee(self, pod: Pod, node: str) -> bool:
         """Return whether a pod could only use capacity that kube-scheduler freed for another pod."""

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
 _WORKERS: Final = 64
 _RECHECK_SECONDS: Final = 2.0
-"""Delay before a node's registration is compared again after it changed in raftalloc. It lets
-another instance's cache catch up, so that the two do not keep undoing each other's writes.
+"""Delay before a node's registration is compared again after it changed in raftalloc. It limits the
+rate at which the controller undoes another client's writes.
 """
 _MAINTENANCE_RECHECK_SECONDS: Final = 10.0
 _EVENT_TYPES: Final = ("NodeRegistered", "NodeRemoved", "NodeStateChanged")
@@ -186,7 +186,7 @@ class NodeDiscovery:
             registered = await find_node(self._view.client, name)
             node = self._view.nodes.items.get(name)
             if self._view.nodes.problem or self._view.pods.problem:
-                # A cache may be stale, so do not overwrite what a healthy instance registered.
+                # A cache may be stale, so keep the last registration.
                 self.queue.add_after(name, _RECHECK_SECONDS)
             elif registered and not self._is_ours(registered):
                 if node:

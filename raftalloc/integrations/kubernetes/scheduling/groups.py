@@ -843,7 +843,7 @@ def _request_key(group: _Group) -> str:
     """
     if not group.allocations:
         return ""
-    # Instances that see the same allocations and pods compute the same key.
+    # After a restart, the same allocations and pods give the same key.
     inputs = (
         sorted(allocation.id for allocation in group.allocations),
         [(pod.uid, pod.version) for pod in group.waiting],

@@ -447,7 +447,7 @@ class Requester:
         """
         if not allocations:
             return True
-        # A stale cache could hide a pod that another instance has ungated with one of these. In either
+        # A stale cache could hide a pod that has been ungated with one of these. In either
         # case, reconcile again once the caches have caught up.
         is_confirmed = is_final or await self._members.is_current(agent)
         if is_confirmed:

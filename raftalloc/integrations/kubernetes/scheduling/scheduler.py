@@ -11,7 +11,7 @@ reconciled whenever one of its pods or allocations changes:
 
 An allocation or pending request that no pod owns is *spare*, unless it holds such a claim.
 
-Four rules make this safe after a crash, with stale caches and beside another instance:
+Four rules make this safe after a crash and with stale caches:
 
 1. Requests are exclusive, or else have an idempotency key, so that none is made twice.
 2. A pod is ungated by one conditional write, which also names its allocation.
@@ -31,7 +31,6 @@ from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
-    CATCH_UP_SECONDS,
     WorkQueue,
     for_each,
 )
@@ -188,10 +187,6 @@ class PodScheduler:
         # `is_served_by` holds only for a pending request.
         if waiting and spare and build_demand(waiting).is_served_by(spare[0]):
             await requester.keep_waiting(agent, build_demand(waiting), spare[0])
-            return
-        # Another instance may have requested an allocation without a node, and be about to use it.
-        if waiting and requester.handover.may_be_in_progress(agent, spare):
-            self._queue.add_after(agent, CATCH_UP_SECONDS)
             return
         # This agent has at most one pod, so there is at most one pair, with the first spare.
         pairs = [pair for pair in zip(waiting, spare, strict=False) if requester.fits(*pair)]

@@ -1,0 +1,1 @@
+"""Leader election among the instances of the controller."""

@@ -1,0 +1,374 @@
+"""One instance of the controller acts at a time, on a real API server."""
+
+import asyncio
+import json
+import signal
+import socket
+import time
+from collections import Counter
+from contextlib import ExitStack, aclosing, asynccontextmanager, closing
+from urllib.parse import urlsplit
+
+import pytest
+
+from raftalloc.integrations.kubernetes.apiserver.api import Api, ApiError
+from raftalloc.integrations.kubernetes.election import lease, rollout
+from tests.integrations.kubernetes.chart import CHART
+from tests.integrations.kubernetes.jobs import finish, job_status, queue_job, terminating
+from tests.integrations.kubernetes.site import Site
+from tests.marks import skip_or_fail
+from tools.support import releases
+from tools.support.kubernetes.deployment import deployment
+from tools.support.kubernetes.plane import eventually
+from tools.support.namespaces import Forward
+from tools.support.waiting import WAIT_TIMEOUT_S
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+LEASE = lease.lease_name("test")
+
+
+class Route:
+    """A kubeconfig whose connections to the API server can be cut."""
+
+    def __init__(self, plane, namespace):
+        self._url = urlsplit(plane.url)
+        self._sockets = []
+        self.is_cut = False
+        self._forward = Forward(self._connect)
+        self.close = self._forward.close
+        server = f"https://{self._forward.address}"
+        name = f"{namespace}-{urlsplit(server).port}"
+        self.kubeconfig = plane.write_kubeconfig(name, plane.token, server, namespace)
+
+    def _connect(self):
+        if self.is_cut:
+            raise ConnectionRefusedError
+        self._sockets.append(socket.create_connection((self._url.hostname, self._url.port)))
+        return self._sockets[-1]
+
+    def cut(self):
+        self.is_cut = True
+        for each in self._sockets:
+            if each.fileno() >= 0:
+                each.shutdown(socket.SHUT_RDWR)
+
+
+class Instances:
+    """Elections in this process. `log` has each start and stop of their work, in order."""
+
+    def __init__(self, kubeconfig):
+        self.kubeconfig, self.log = kubeconfig, []
+
+    @asynccontextmanager
+    async def run(self, name, lease_name=LEASE, kubeconfig=None):
+        async def act():
+            self.log.append(f"{name} starts")
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.log.append(f"{name} stops")
+
+        async with aclosing(Api(kubeconfig or self.kubeconfig)) as api:
+            election = lease.Election(api, lease_name)
+            task = asyncio.create_task(election.run(act))
+            try:
+                await until(lambda: f"{name} starts" in self.log or not election.problem)
+                yield election
+            finally:
+                assert not task.done(), task.exception()
+                task.cancel()
+                await asyncio.wait([task])
+
+
+async def until(condition):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110 - the conditions have no events
+            await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def instances(plane, namespace, monkeypatch):
+    monkeypatch.setattr(lease, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(lease, "RENEW_SECONDS", 0.1)
+    return Instances(plane.write_kubeconfig(namespace, plane.token, namespace=namespace))
+
+
+def test_standby_takes_over_a_released_lease_without_awaiting_its_expiry(instances, monkeypatch):
+    monkeypatch.setattr(lease, "LEASE_SECONDS", 3600)
+
+    async def scenario():
+        first = instances.run("a")
+        await first.__aenter__()
+        async with instances.run("b"):
+            assert instances.log == ["a starts"]
+            await first.__aexit__(None, None, None)
+            await until(lambda: "b starts" in instances.log)
+
+    asyncio.run(scenario())
+    assert instances.log == ["a starts", "a stops", "b starts", "b stops"]
+
+
+def test_holder_that_is_cut_off_stops_before_the_standby_starts(
+    instances, plane, namespace, monkeypatch
+):
+    monkeypatch.setattr(lease, "LEASE_SECONDS", 3)
+    monkeypatch.setattr(lease, "RENEW_DEADLINE_SECONDS", 2)
+
+    async def scenario(route):
+        async with instances.run("a", kubeconfig=route.kubeconfig) as first, instances.run("b"):
+            route.cut()
+            await until(lambda: "b starts" in instances.log)
+            route.is_cut = False
+            await until(lambda: not first.problem)
+            assert instances.log[:3] == ["a starts", "a stops", "b starts"]
+
+    with closing(Route(plane, namespace)) as route:
+        asyncio.run(scenario(route))
+
+
+def test_paused_holder_sends_nothing_and_starts_afresh(instances, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_DEADLINE_SECONDS", 2)
+
+    async def scenario():
+        async with (
+            instances.run("a") as election,
+            aclosing(Api(instances.kubeconfig, election.may_act)) as api,
+        ):
+            time.sleep(2)  # noqa: ASYNC251 - no timer may run meanwhile
+            with pytest.raises(ApiError, match="not sent"):
+                await api.get("version")
+            await until(lambda: len(instances.log) >= 3)
+            assert instances.log[:3] == ["a starts", "a stops", "a starts"]
+
+    asyncio.run(scenario())
+
+
+def test_holder_stops_once_the_lease_names_another(instances, plane, namespace, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_DEADLINE_SECONDS", 3600)
+
+    async def scenario():
+        async with instances.run("a") as election:
+            plane.patch(lease.LEASES.path(namespace, LEASE), {"spec": {"holderIdentity": "b"}})
+            await until(lambda: "a stops" in instances.log)
+            assert not election.may_act()
+
+    asyncio.run(scenario())
+    assert plane.get(lease.LEASES.path(namespace, LEASE))["spec"]["holderIdentity"] == "b"
+
+
+def test_deleted_lease_stays_with_its_holder(instances, plane, namespace, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_SECONDS", 1)
+    path = lease.LEASES.path(namespace, LEASE)
+
+    async def scenario():
+        async with instances.run("a"), instances.run("b"):
+            holder = plane.get(path)["spec"]["holderIdentity"]
+            plane.delete(path)
+            await until(lambda: plane.get(path))
+            assert plane.get(path)["spec"]["holderIdentity"] == holder
+
+    asyncio.run(scenario())
+
+
+def test_controllers_of_different_clusters_both_act(instances):
+    async def scenario():
+        async with instances.run("a"), instances.run("b", lease.lease_name("Another cluster")):
+            assert instances.log == ["a starts", "b starts"]
+
+    asyncio.run(scenario())
+
+
+def test_instance_whose_role_lacks_leases_acts_without_one(instances, plane, namespace):
+    kubeconfig = plane.service_account_kubeconfig(namespace, "default")
+
+    async def scenario():
+        async with instances.run("a", kubeconfig=kubeconfig) as election:
+            assert election.may_act()
+
+    asyncio.run(scenario())
+    assert instances.log == ["a starts", "a stops"]
+
+
+def add_pod(plane, namespace, name, owner):
+    """Create a pod on a node, as the ReplicaSet `owner` would."""
+    reference = {"apiVersion": "test/v1", "kind": "ReplicaSet", "name": owner, "uid": owner}
+    labels = {"pod-template-hash": owner.rpartition("-")[2]}
+    metadata = {"name": name, "labels": labels, "ownerReferences": [reference]}
+    spec = {"nodeName": "none", "containers": [{"name": "main", "image": "none"}]}
+    plane.create(f"api/v1/namespaces/{namespace}/pods", {"metadata": metadata, "spec": spec})
+
+
+def test_new_pod_stands_by_until_the_older_revision_has_ended(
+    instances, plane, namespace, monkeypatch
+):
+    monkeypatch.setattr(rollout.socket, "gethostname", lambda: "own")
+    older = {"old": "ctl-1", "stuck": "ctl-1", "peer": "ctl-2", "foreign": "ctl-ui-1"}
+    for name, owner in older.items():
+        add_pod(plane, namespace, name, owner)
+    time.sleep(1)  # Creation times are in seconds.
+    add_pod(plane, namespace, "own", "ctl-2")
+    add_pod(plane, namespace, "next", "ctl-3")
+    pods = f"api/v1/namespaces/{namespace}/pods"
+    plane.delete(f"{pods}/old", gracePeriodSeconds=3600)
+    plane.delete(f"{pods}/stuck", gracePeriodSeconds=1)
+
+    async def scenario():
+        async with instances.run("a"), aclosing(Api(instances.kubeconfig)) as api:
+            assert "old" in await rollout.find_predecessors(api)
+            assert not instances.log
+            plane.remove_pod(namespace, "old")
+            await until(lambda: instances.log)
+
+    asyncio.run(scenario())
+
+
+def is_acting(controller):
+    return controller.metric("nodes") > 0
+
+
+class Workload:
+    """Jobs whose pods succeed as soon as they are bound."""
+
+    def __init__(self, site, completions):
+        self.site, self.jobs = site, [f"job-{number}" for number in range(completions // 25)]
+        for name in self.jobs:
+            queue_job(site, name, 3, completions=25)
+
+    def advance(self):
+        """Return the number of completions."""
+        finish(self.site)
+        self.site.remove(*terminating(self.site))
+        return sum(job_status(self.site, name).get("succeeded", 0) for name in self.jobs)
+
+    def run(self, count):
+        """Run until `count` more pods have succeeded, or all."""
+        done = self.advance()
+        for target in range(done + 1, min(done + count, 25 * len(self.jobs)) + 1):
+            if done < target:
+                done = eventually(lambda target=target: (n := self.advance()) >= target and n)
+
+    def count_disruptions(self):
+        events = self.site.plane.get(f"{self.site.path}/events")["items"]
+        reasons = Counter(event["reason"] for event in events)
+        return {name: reasons[name] for name in ("Evicted", "Requeued") if reasons[name]}
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+def test_two_instances_evict_nothing_in_500_completions_with_every_fault(
+    plane, namespace, tmp_path, record_property
+):
+    def find_roles():
+        eventually(lambda: sum(map(is_acting, system.controllers)) == 1)
+        return sorted(system.controllers, key=is_acting, reverse=True)
+
+    def start():
+        route = cleanup.enter_context(closing(Route(plane, namespace)))
+        routes[system.start_controller(route.kubeconfig)] = route
+
+    def await_takeover(fault, standby):
+        ungated = standby.metric("actions_total", "ungated")
+        started = time.perf_counter()
+        eventually(
+            lambda: workload.advance() and standby.metric("actions_total", "ungated") > ungated
+        )
+        record_property(f"seconds_after_{fault}", round(time.perf_counter() - started, 1))
+
+    routes = {}
+    with ExitStack() as cleanup, deployment(tmp_path) as system:
+        start()
+        start()
+        site = Site(plane, system, namespace)
+        cleanup.callback(plane.delete, f"api/v1/nodes/{site.add_node(cpu=9)}")
+        workload = Workload(site, 500)
+        workload.run(60)
+
+        for fault in (signal.SIGKILL, signal.SIGTERM):
+            active, standby = find_roles()
+            active.process.send_signal(fault)
+            await_takeover(fault.name, standby)
+            system.controllers.remove(active)
+            active.kill()
+            start()
+            workload.run(60)
+
+        active, standby = find_roles()
+        active.process.send_signal(signal.SIGSTOP)
+        await_takeover("SIGSTOP", standby)
+        workload.run(20)
+        active.process.send_signal(signal.SIGCONT)
+        workload.run(40)
+
+        assert find_roles() == [standby, active]
+        routes[standby].cut()
+        await_takeover("cut", active)
+        assert not is_acting(standby)
+        workload.run(20)
+        routes[standby].is_cut = False
+        workload.run(500)
+
+        assert workload.advance() == 500
+        assert not workload.count_disruptions()
+        assert all(controller.is_ready() for controller in system.controllers)
+        eventually(lambda: not site.allocations())
+    for log in system.cluster.directory.glob("controller-*.log"):
+        assert "Traceback" not in log.read_text()
+
+
+@pytest.mark.heavy
+def test_upgrade_of_the_chart_from_0_10_0_has_one_instance_acting(
+    plane, namespace, tmp_path, program, monkeypatch
+):
+    def helm(verb, chart):
+        values = {"ui": {"enabled": False}, "backup": {"enabled": False}}
+        arguments = (verb, "raftalloc", chart, "-n", namespace, "--no-hooks", "-f", "-")
+        plane.run("helm", *arguments, stdin=json.dumps(values))
+
+    def controller_pods(count):
+        selector = "app.kubernetes.io/component=controller"
+        found = plane.get(f"{site.path}/pods", labelSelector=selector)["items"]
+        return len(found) == count and {pod["metadata"]["name"] for pod in found}
+
+    def start_as(pod, **options):
+        """Start the working tree with a pod's host name."""
+        (tmp_path / "sitecustomize.py").write_text(
+            f"import socket; socket.gethostname = lambda: {pod!r}"
+        )
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(tmp_path))
+            return system.start_controller(kubeconfig, **options)
+
+    program("helm")
+    if reason := releases.unavailable_reason("0.10.0"):
+        skip_or_fail(reason)
+    releases.extract("0.10.0", tmp_path / "old", path="deploy/helm")
+    with ExitStack() as cleanup, deployment(tmp_path / "cluster") as system:
+        site = Site(plane, system, namespace)
+        helm("install", tmp_path / "old/deploy/helm/raftalloc")
+        cleanup.callback(plane.run, "helm", "uninstall", "raftalloc", "-n", namespace)
+        kubeconfig = plane.service_account_kubeconfig(namespace, "raftalloc-controller")
+        (old_pod,) = eventually(lambda: controller_pods(1))
+
+        with_old_role = start_as(old_pod)
+        cleanup.callback(plane.delete, f"api/v1/nodes/{site.add_node(cpu=64, memory='64Gi')}")
+        site.add_pod("before")
+        site.await_node("before")
+        assert with_old_role.log.read_text().count("no leader election") == 1
+        system.kill_controller()
+
+        system.start_controller(kubeconfig, source=releases.shared_source("0.10.0"))
+        helm("upgrade", CHART)
+        (new_pod,) = eventually(lambda: controller_pods(2)) - {old_pod}
+        new = start_as(new_pod)
+        site.add_pod("during")
+        site.await_node("during")
+        site.set_phase(new_pod, "Running")
+        eventually(lambda: site.is_deleting(old_pod))
+        assert not is_acting(new)
+
+        system.controllers.pop(0).kill()
+        site.remove(old_pod)
+        site.add_pod("after")
+        site.await_node("after")
+        assert "lease acquired" in new.log.read_text()
