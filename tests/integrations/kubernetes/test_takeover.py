@@ -45,6 +45,10 @@ def is_pinned(site, name):
     return REQUIRED in site.pods()[name]["spec"]["affinity"]["nodeAffinity"]
 
 
+def minor(version):
+    return int(version.split(".")[1])
+
+
 def use_release(version, monkeypatch):
     """Make child processes run a release's code, until `monkeypatch` is undone."""
     released = release_source(version)
@@ -53,7 +57,7 @@ def use_release(version, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", [each for each in upgrade_sources() if each >= "0.3.0"])
+@pytest.mark.parametrize("version", [each for each in upgrade_sources() if minor(each) >= 3])
 def test_jobs_of_the_released_controller_finish_under_the_new_one(
     version, plane, namespace, tmp_path, monkeypatch, request
 ):
@@ -102,7 +106,7 @@ def leave_jobs_in_every_state(site, version):
     site.add_node({"job": "granted"}, cpu=1)
     site.add_pod("blocker", select={"job": "granted"})
     # Before 0.5.0, the GPU taint alone got a Job rejected.
-    taint = GPU_TAINT if version < "0.5.0" else {"key": "closed", "effect": "NoSchedule"}
+    taint = GPU_TAINT if minor(version) < 5 else {"key": "closed", "effect": "NoSchedule"}
     gpu_node = site.add_node({"job": "rejected"}, gpu=1, taints=[taint])
     site.await_agreement(7)
     add("waiting", 2, node="sweep")
