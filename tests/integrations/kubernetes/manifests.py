@@ -150,6 +150,19 @@ def gpu_template(*requests):
     return devices.template("$", "gpu", *requests)
 
 
+def claiming(app, count, **request):
+    """Return a Job whose pods each claim a GPU, after its template."""
+    claims = devices.template("$", app, devices.request(**request))
+    return [claims, job(app, count, **devices.from_template(app))]
+
+
+def before_another_model(nodes, slices, first, running):
+    """Return a scenario in which three pods claim `first`, under a quota of three GPUs, and then one an L4."""
+    start = ["limit_gpus", *gpu_slices(*slices), *claiming("a", 3, model=first)]
+    later = [*claiming("b", 1, model="L4"), "settle"]
+    return Scenario(nodes, [([*start, "settle"], running), (later, running | {"b": 1})])
+
+
 def once(nodes, objects, count, holds=lambda _: True):
     """Return a scenario of one step, in which `count` pods of the app `a` run."""
     return Scenario(nodes, [(objects, {"a": count})], lambda at: holds(at["a"]))
@@ -207,6 +220,9 @@ FPGA = "example.com/fpga"
 COMPLETE = (["complete_jobs"], {})
 MIG = "nvidia.com/mig-1g.5gb"
 PAIR = ["A100", "A100"]
+PROFILES = ["1g.5gb", "3g.20gb", "1g.5gb"]
+IS_NVIDIA = f"device.driver == '{devices.NVIDIA}'"
+IS_T4 = devices.has_attribute("productName", "T4")
 OWN_GPU = devices.from_template("gpu")
 SHARED_GPU = devices.from_claim("gpu")
 ONE_GPU = gpu_template(devices.request())
@@ -233,6 +249,61 @@ SCENARIOS = {
         ],
         1,
         [1].__eq__,
+    ),
+    "claimed-scarce-model": before_another_model(TWO, [["H100"], ["L4"] * 4], "H100", {"a": 1}),
+    "claimed-mixed-node": before_another_model(ONE, [["L4", "H100", "L4"]], "H100", {"a": 1}),
+    "claimed-mistyped-model": before_another_model(TWO, [["H100"], ["L4"] * 4], "h100", {}),
+    "claimed-shorter-name": before_another_model(
+        THREE, [["H200"], ["H200 NVL"] * 2, ["L4"]], "H200", {"a": 1}
+    ),
+    "claimed-model-sweep": Scenario(
+        TWO,
+        [
+            (
+                [
+                    *gpu_slices(PAIR, ["T4"] * 2),
+                    gpu_template(devices.request(model="T4")),
+                    sweep("a", 3, **OWN_GPU),
+                ],
+                {"a": 2},
+            ),
+            COMPLETE,
+        ],
+    ),
+    "claimed-profiles": Scenario(
+        ONE,
+        [
+            (
+                [
+                    (devices.SLICES, devices.slice_body("$-0", map(devices.mig, PROFILES))),
+                    *claiming("a", 3, device_class="mig.nvidia.com", profile="3g.20gb"),
+                    *claiming("b", 2, device_class="mig.nvidia.com", profile="1g.5gb"),
+                ],
+                {"a": 1, "b": 2},
+            )
+        ],
+    ),
+    "claimed-two-models": once(
+        ONE,
+        [
+            *gpu_slices(["H100", "L4", "L4"]),
+            gpu_template(devices.request(model="H100"), devices.request(model="L4")),
+            job("a", 2, **OWN_GPU),
+        ],
+        1,
+    ),
+    "claimed-by-a-class": once(
+        TWO,
+        [
+            *gpu_slices(PAIR, ["T4"]),
+            (devices.CLASSES, devices.class_body("$", f"{IS_NVIDIA} && {IS_T4}")),
+            *claiming("a", 2, device_class="$"),
+        ],
+        1,
+        [1].__eq__,
+    ),
+    "claimed-by-an-expression": once(
+        TWO, [*gpu_slices(PAIR, ["T4"]), *claiming("a", 3, expression=f"!({IS_T4})")], 2
     ),
     "claimed-whole-nodes": once(
         TWO, [*gpu_slices(PAIR, ["T4"]), gpu_template(devices.ALL), job("a", 3, **OWN_GPU)], 2

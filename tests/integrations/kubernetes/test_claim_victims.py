@@ -150,6 +150,20 @@ def test_replacements_do_not_keep_a_claim_from_its_preemptor(site, gpus, kind, s
     eventually(lambda: len(site.placed()) == size)
 
 
+@pytest.mark.parametrize("lacking", ["card", pytest.param("quota", marks=pytest.mark.heavy)])
+def test_pods_of_a_shared_claim_are_evicted_together(site, gpus, lacking):
+    gpus.add_node(*["A100"] * (1 if lacking == "card" else 2))
+    gpus.limit(2 if lacking == "card" else 1)
+    shared = gpus.add_claim("shared", request())
+    sharers = {f"sharer-{number}" for number in range(4)}
+    for name in sharers:
+        start(site, name, **shared)
+    site.add_pod("urgent", **ONE, **URGENT)
+    eventually(lambda: terminating(site) == sharers)
+    site.remove(*sharers)
+    site.await_node("urgent")
+
+
 @pytest.mark.heavy
 def test_preemptor_outranks_a_sharer_within_one_of_raftallocs_priorities(site, gpus):
     for value in (100, 200, 300):

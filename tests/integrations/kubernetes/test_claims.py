@@ -27,6 +27,7 @@ from tools.support.kubernetes.plane import container, eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 MIG = "nvidia.com/mig-1g.5gb"
+OPAQUE_T4 = request(expression=f"device.attributes['{NVIDIA}'].productName.startsWith('T4')")
 
 
 def usage(site, kind):
@@ -99,7 +100,7 @@ def test_selected_model_is_charged_after_binding(site, gpus, nodes):
     for models in nodes:
         gpus.add_node(*models.split())
     gpus.limit(1, "gpu:t4")
-    start(site, "picky", **gpus.add_template("t4", request(model="T4")))
+    start(site, "picky", **gpus.add_template("t4", OPAQUE_T4))
     eventually(lambda: gpus.used_models() == ["T4"])
     assert usage(site, "gpu:t4").used == 1000
 
@@ -119,7 +120,7 @@ def test_selector_that_may_match_nothing_evicts_nothing(site, gpus):
     gpus.add_node("A100", "A100")
     gpus.limit(1)
     start(site, "running", **ONE)
-    site.add_pod("picky", **URGENT, **gpus.add_template("t4", request(model="T4")))
+    site.add_pod("picky", **URGENT, **gpus.add_template("t4", OPAQUE_T4))
     site.await_event("picky", "Queued")
     site.add_pod("later", **ONE)
     site.await_event("later", "Queued")  # By now, the first has been reviewed for a handover.

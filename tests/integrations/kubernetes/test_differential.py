@@ -88,6 +88,9 @@ class Run:
     def limit_cpu(self):
         cli(self.system, f"quota set {self.name} cpu=12")
 
+    def limit_gpus(self):
+        cli(self.system, f"quota set {self.name} gpu=3")
+
     def settle(self):
         self.rounds_to_settle = SETTLE_ROUNDS
 
@@ -217,8 +220,9 @@ def test_gated_pods_run_like_ungated_ones(plane, system):
         for value in PRIORITIES:
             plane.create(PRIORITY_CLASSES, {"metadata": {"name": f"value{value}"}, "value": value})
             cleanup.callback(plane.delete, f"{PRIORITY_CLASSES}/value{value}")
-        plane.create(devices.CLASSES, devices.nvidia_class("gpu"))
-        cleanup.callback(plane.delete, f"{devices.CLASSES}/{devices.NVIDIA}")
+        for device_type in ("gpu", "mig"):
+            plane.create(devices.CLASSES, devices.nvidia_class(device_type))
+            cleanup.callback(plane.delete, f"{devices.CLASSES}/{device_type}.nvidia.com")
         pairs = {
             name: [Run(plane, system, cleanup, name, is_gated=each) for each in (False, True)]
             for name in SCENARIOS

@@ -29,6 +29,10 @@ def gpu(model="A100", memory="40Gi", **attributes):
     }
 
 
+def mig(profile, model="A100"):
+    return gpu(model, "5Gi", type="mig", profile=profile)
+
+
 def slice_body(node, devices, *, driver=NVIDIA, generation=1):
     spec = {
         "driver": driver,
@@ -39,9 +43,13 @@ def slice_body(node, devices, *, driver=NVIDIA, generation=1):
     return {"metadata": {"name": f"{node}-{driver}-{generation}"}, "spec": spec}
 
 
-def request(count=1, device_class=NVIDIA, *, model="", **fields):
+def request(count=1, device_class=NVIDIA, *, model="", profile="", expression="", **fields):
     if model:
-        fields["selectors"] = [{"cel": {"expression": has_attribute("productName", model)}}]
+        expression = has_attribute("productName", model)
+    if profile:
+        expression = has_attribute("profile", profile)
+    if expression:
+        fields["selectors"] = [{"cel": {"expression": expression}}]
     return {"exactly": {"deviceClassName": device_class, "count": count, **fields}}
 
 

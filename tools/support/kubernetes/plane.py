@@ -73,6 +73,8 @@ class ControlPlane:
 
     def __init__(self, directory, feature_gates=()):
         self._gates = "".join(f" --feature-gates={name}=true" for name in feature_gates)
+        # With this gate, kube-scheduler waits for a list of DeviceTaintRules.
+        self._alpha_apis = ",resource.k8s.io/v1alpha3=true" * ("DRADeviceTaints" in feature_gates)
         self.directory, self.processes = directory, {}
         self._ports = dict(zip((*PROGRAMS, "peer"), free_ports(5), strict=True))
         self.url = self._url("kube-apiserver")
@@ -111,7 +113,7 @@ class ControlPlane:
                 --service-account-key-file=server-key.pem --service-account-issuer=https://localhost
                 --service-account-signing-key-file=server-key.pem
                 --feature-gates=SizeBasedListCostEstimate=false,MutatingAdmissionPolicy=true
-                --runtime-config=admissionregistration.k8s.io/v1beta1=true
+                --runtime-config=admissionregistration.k8s.io/v1beta1=true{self._alpha_apis}
                 --enable-admission-plugins=ExtendedResourceToleration
                 --disable-admission-plugins=TaintNodesByCondition
                 --requestheader-client-ca-file=front-proxy-ca.pem

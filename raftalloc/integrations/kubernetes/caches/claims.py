@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api
     from raftalloc.integrations.kubernetes.model.claims import Claim, ClaimReference
+    from raftalloc.integrations.kubernetes.model.devices import Card
     from raftalloc.integrations.kubernetes.model.nodes import Node
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
@@ -154,12 +155,20 @@ class Claims:
         """Return the charge of a pod's named claims that have no node yet, whichever pod pays it."""
         named = (self._claims.items.get(each.claim) for each in pod.claims if not each.template)
         unallocated = (claim for claim in named if claim and claim.devices is None)
-        return sum((self.devices.measure(each, pod.claim_nodes) for each in unallocated), NO_CHARGE)
+        return sum(
+            (self.devices.measure(each, pod.claim_nodes, "") for each in unallocated), NO_CHARGE
+        )
 
     def count_gpus(self, pod: Pod, claims: Container[str]) -> int:
         """Return a pod's charge for the GPUs of some of its claims."""
         references = (each for each in pod.claims if each.claim in claims)
         return sum(self._measure(pod, each, ()).resources[GPU] for each in references)
+
+    def find_withdrawn(self, node: str, pods: Iterable[Pod]) -> list[Card]:
+        """Return the GPUs that a node's pods have claimed, and that it no longer offers."""
+        claims = (self._claims.items.get(each.claim) for pod in pods for each in pod.claims)
+        devices = {device for claim in claims if claim for device in claim.devices or ()}
+        return self.devices.find_withdrawn(devices, node)
 
     async def run(self) -> None:
         caches = (self.devices.classes, self.devices.slices, self._templates, self._claims)
@@ -193,8 +202,8 @@ class Claims:
         for listener in self._listeners:
             listener()
 
-    def _on_node(self, _key: str, old: Node | None, new: Node | None) -> None:
-        if any(node and node.cards for node in (old, new)):
+    def _on_node(self, name: str, old: Node | None, new: Node | None) -> None:
+        if self.devices.has_slices(name) or any(node and node.cards for node in (old, new)):
             self._schedule_review()
 
     def _on_claim(self, key: str, old: Claim | None, new: Claim | None) -> None:
@@ -259,7 +268,7 @@ class Claims:
         claim = created or self._templates.items.get(reference.template)
         if claim is None or (claim.is_deleting and pod.gated):
             return Charge(problem=_describe_missing(reference))
-        charge = self.devices.measure(claim, pod.claim_nodes)
+        charge = self.devices.measure(claim, pod.claim_nodes, pod.node)
         if not (created or isinstance(pod, ExpectedPod)):
             return charge + Charge(awaits_claim=True)
         if charge.problem or not charge.resources:

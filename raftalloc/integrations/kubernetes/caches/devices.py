@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
 from raftalloc.integrations.kubernetes.model import charges
+from raftalloc.integrations.kubernetes.model.claims import DeviceId
 from raftalloc.integrations.kubernetes.model.devices import (
     GPU_DRIVERS,
     Card,
     Selection,
+    find_named_card,
     project_class,
     project_slice,
+    read_variant,
 )
 from raftalloc.integrations.kubernetes.model.node_filter import tolerates
 from raftalloc.integrations.kubernetes.model.nodes import with_cards
@@ -23,13 +25,27 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api
-    from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceId, DeviceRequest
+    from raftalloc.integrations.kubernetes.model.claims import Claim, DeviceRequest
     from raftalloc.integrations.kubernetes.model.devices import DeviceClass, ResourceSlice
     from raftalloc.integrations.kubernetes.model.node_filter import NodeFilter
     from raftalloc.integrations.kubernetes.model.nodes import Node
 
 RESOURCE_API: Final = "apis/resource.k8s.io/v1"
-_SIZES_MAX: Final = 1_000
+_SUPPLIES_MAX: Final = 1_000
+
+
+class _Supply(NamedTuple):
+    """The GPUs of the nodes that a pod may use.
+
+    Attributes:
+        layouts: The distinct values of `Node.cards`.
+        cards: The distinct GPUs among those.
+        irregular: The driver and each of the `ResourceSlice.irregular` products.
+    """
+
+    layouts: set[tuple[Card, ...]]
+    cards: set[Card]
+    irregular: set[tuple[str, str]]
 
 
 class Devices:
@@ -42,12 +58,12 @@ class Devices:
         self._nodes = nodes
         self._by_pool: dict[tuple[str, str], dict[str, ResourceSlice]] = {}
         self._by_node: dict[str, dict[str, ResourceSlice]] = {}
-        self._irregular: Counter[str] = Counter()
-        """The number of irregular slices, by driver."""
-        self._sizes: dict[tuple[DeviceClass, NodeFilter], set[int]] = {}
-        """The results of `_node_sizes` since the last change to a node."""
+        self._last_seen: dict[str, dict[DeviceId, Card]] = {}
+        """The GPUs that each node has ever published. A pod keeps its GPU if that is tainted or withdrawn."""
+        self._supplies: dict[NodeFilter, _Supply] = {}
+        """The results of `_find_supply` since the last change to a node or slice."""
         nodes.amend = self._amend_node
-        nodes.subscribe(lambda *_: self._sizes.clear())
+        nodes.subscribe(self._on_node)
         self.slices.subscribe(self._on_slice)
         self.classes.subscribe(lambda *_: nodes.refresh(self._by_node))
 
@@ -60,17 +76,29 @@ class Devices:
         classes = self.classes.items if self.is_enabled else {}
         return [name for name, device_class in classes.items() if device_class.driver]
 
+    def has_slices(self, node: str) -> bool:
+        return node in self._by_node
+
+    def _on_node(self, name: str, _old: Node | None, new: Node | None) -> None:
+        self._supplies.clear()
+        if new is None and name not in self._by_node:
+            self._last_seen.pop(name, None)
+
     def _on_slice(self, key: str, old: ResourceSlice | None, new: ResourceSlice | None) -> None:
+        self._supplies.clear()
         if old:
-            self._irregular[old.driver] -= old.is_irregular
             del self._by_pool[old.driver, old.pool][key]
             if not self._by_pool[old.driver, old.pool]:
                 del self._by_pool[old.driver, old.pool]
             del self._by_node[old.node][key]
             if not self._by_node[old.node]:
                 del self._by_node[old.node]
+                if old.node not in self._nodes.items:
+                    self._last_seen.pop(old.node, None)
         if new:
-            self._irregular[new.driver] += new.is_irregular
+            seen = self._last_seen.setdefault(new.node, {})
+            for name, card in (*new.cards.items(), *new.tainted.items()):
+                seen[DeviceId(new.driver, new.pool, name)] = card
             self._by_pool.setdefault((new.driver, new.pool), {})[key] = new
             self._by_node.setdefault(new.node, {})[key] = new
         for changed in filter(None, (old, new)):
@@ -92,19 +120,36 @@ class Devices:
         served = {each.extended_resource for each in self.classes.items.values()}
         return with_cards(node, cards, served)
 
-    def measure(self, claim: Claim, usable: NodeFilter) -> charges.Charge:
-        """Return a claim's charge for a pod that may use the `usable` nodes."""
+    def measure(self, claim: Claim, usable: NodeFilter, node: str) -> charges.Charge:
+        """Return a claim's charge for a pod that may use the `usable` nodes, and is bound to `node` or ""."""
         if claim.devices is None:
             estimates = (self._estimate(options, usable) for options in claim.requests)
             return sum(estimates, charges.NO_CHARGE)
-        cards = [self._find_card(each) for each in claim.devices if each.driver in GPU_DRIVERS]
+        cards = [
+            self._find_card(each, node) for each in claim.devices if each.driver in GPU_DRIVERS
+        ]
         return charges.charge_cards(cards) if cards else charges.UNCHARGED
 
-    def _find_card(self, device: DeviceId) -> Card:
+    def find_withdrawn(self, devices: Iterable[DeviceId], node: str) -> list[Card]:
+        """Return the GPUs among some devices that a node no longer offers."""
+        seen = self._last_seen.get(node, {})
+        return [seen[each] for each in devices if each in seen and not self._find_offered(each)]
+
+    def find_models(self, variant: str, usable: NodeFilter) -> set[str]:
+        """Return the models under which a `Card.variant` is registered."""
+        models = {card.model for card in self._find_supply(usable).cards if card.variant == variant}
+        # Selectors are case-sensitive, so a mistyped name must not match a model. Quotas still cover this one.
+        return models or {f"{read_variant(variant)[1]} (not published)"}
+
+    def _find_offered(self, device: DeviceId) -> Card | None:
         for part in self._pool(device.driver, device.pool):
             if device.name in part.cards and self._is_newest(part):
                 return part.cards[device.name]
-        return Card(device.driver, GPU_DRIVERS[device.driver], model="")
+        return None
+
+    def _find_card(self, device: DeviceId, node: str) -> Card:
+        card = self._find_offered(device) or self._last_seen.get(node, {}).get(device)
+        return card or Card(device.driver, GPU_DRIVERS[device.driver], model="")
 
     def _estimate(self, options: Sequence[DeviceRequest], usable: NodeFilter) -> charges.Charge:
         possible: list[charges.Charge] = []
@@ -117,9 +162,13 @@ class Devices:
             if option.is_admin or not (device_class and device_class.driver):
                 possible.append(charges.UNCHARGED)
                 continue
+            supply = self._find_supply(usable)
+            if len(options) == 1 and (named := _charge_if_named(option, device_class, supply)):
+                return named
             is_open_ended = len(options) > 1 or option.number is None
-            sizes = self._node_sizes(device_class, usable) if is_open_ended else set()
-            is_irregular = self._irregular[device_class.driver] > 0
+            layouts = supply.layouts if is_open_ended else ()
+            sizes = {_count_selected(cards, device_class) for cards in layouts} - {0}
+            is_irregular = any(driver == device_class.driver for driver, _ in supply.irregular)
             charge = charges.estimate_request(
                 option, device_class, sizes, is_irregular=is_irregular
             )
@@ -127,25 +176,53 @@ class Devices:
             (possible if fits else too_large).append(charge)
         return charges.merge_alternatives(possible or too_large)
 
-    def _node_sizes(self, device_class: DeviceClass, usable: NodeFilter) -> set[int]:
-        """Return the numbers of GPUs that a class may find on the matching nodes."""
-        key = device_class, usable
-        if key not in self._sizes:
-            if len(self._sizes) >= _SIZES_MAX:
-                self._sizes.clear()
-            nodes = (
+    def _find_supply(self, usable: NodeFilter) -> _Supply:
+        if usable not in self._supplies:
+            if len(self._supplies) >= _SUPPLIES_MAX:
+                self._supplies.clear()
+            nodes = [
                 node
-                for node in self._nodes.items.values()
+                for node in filter(None, map(self._nodes.items.get, self._by_node))
                 # A cordoned node counts, because it may return before the pod is bound.
                 if usable.selector.matches(node.labels)
                 and tolerates(usable.tolerations, node.taints)
-            )
-            self._sizes[key] = {_count_selected(node, device_class) for node in nodes} - {0}
-        return self._sizes[key]
+            ]
+            names = ("", *(node.name for node in nodes))  # Any node may reach a slice without one.
+            parts = (part for name in names for part in self._by_node.get(name, {}).values())
+            layouts = {node.cards for node in nodes}
+            irregular = {(part.driver, product) for part in parts for product in part.irregular}
+            self._supplies[usable] = _Supply(layouts, set().union(*layouts), irregular)
+        return self._supplies[usable]
 
 
-def _count_selected(node: Node, device_class: DeviceClass) -> int:
-    cards = [card for card in node.cards if card.driver == device_class.driver]
+def _charge_if_named(
+    request: DeviceRequest, device_class: DeviceClass, supply: _Supply
+) -> charges.Charge | None:
+    """Return the charge of a request whose GPUs raftalloc can tell from all others by their model."""
+    named = find_named_card(device_class, request.equalities)
+    if not (named and request.number) or request.tolerates_taints:
+        return None
+    for driver, product in supply.irregular:
+        if driver == named.driver and (not named.product or product in ("", named.product)):
+            return None
+    tests_type = "type" in dict([*(device_class.equalities or ()), *(request.equalities or ())])
+    cards = [card for card in supply.cards if card.driver == named.driver]
+    matching = [
+        card
+        for card in cards
+        if card.variant == named.variant and named.product in ("", card.product)
+    ]
+    models = {card.model.lower() for card in matching}
+    for other in set(cards).difference(matching):
+        # The MIG devices of a card have its product too.
+        is_selected = not tests_type and named.model == named.product == other.product
+        if is_selected or other.variant == named.variant or other.model.lower() in models:
+            return None
+    return charges.charge_named(named, request.number, is_published=bool(matching))
+
+
+def _count_selected(layout: Iterable[Card], device_class: DeviceClass) -> int:
+    cards = [card for card in layout if card.driver == device_class.driver]
     whole = sum(card.resource == GPU_DRIVERS[card.driver] for card in cards)
     counts = {Selection.WHOLE: whole, Selection.MIG: len(cards) - whole}
     return counts.get(device_class.selection, len(cards))

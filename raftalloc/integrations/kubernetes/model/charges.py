@@ -32,6 +32,7 @@ class Charge:
         requests: The least, as in `Pod.requests`. A driver's name stands for any of its GPUs.
         cards: The GPUs that they are known to hold.
         selections: The sorts of GPU that they may get.
+        variant: The `Card.variant` that they name for all of their GPUs, or "".
         is_uncertain: Whether a node with enough free GPUs may still be of no use.
         is_selective: Whether kube-scheduler may insist on another model than the granted one.
         has_uncharged: Whether they ask for devices that are not counted.
@@ -44,6 +45,7 @@ class Charge:
     requests: Counter[str] = field(default_factory=Counter)
     cards: tuple[Card, ...] = ()
     selections: frozenset[Selection] = frozenset()
+    variant: str = ""
     is_uncertain: bool = False
     is_selective: bool = False
     has_uncharged: bool = False
@@ -57,13 +59,16 @@ class Charge:
         return next((name for name in GPU_DRIVERS if name in self.requests), "")
 
     def __add__(self, other: Charge) -> Charge:
+        variants = {each.variant for each in (self, other) if each.resources}
+        is_mixed = len(variants) > 1  # A request cannot name a model for only some of its GPUs.
         return Charge(
             resources=self.resources + other.resources,
             requests=self.requests + other.requests,
             cards=self.cards + other.cards,
             selections=self.selections | other.selections,
-            is_uncertain=self.is_uncertain or other.is_uncertain,
-            is_selective=self.is_selective or other.is_selective,
+            variant="" if is_mixed else max(variants, default=""),
+            is_uncertain=self.is_uncertain or other.is_uncertain or is_mixed,
+            is_selective=self.is_selective or other.is_selective or is_mixed,
             has_uncharged=self.has_uncharged or other.has_uncharged,
             relies_on_payer=self.relies_on_payer or other.relies_on_payer,
             awaits_claim=self.awaits_claim or other.awaits_claim,
@@ -77,17 +82,35 @@ UNCERTAIN: Final = Charge(is_uncertain=True)
 
 
 def count_cards(cards: Collection[Card]) -> Counter[str]:
-    """Return the thousandths of each resource and of each driver."""
-    counts = Counter(name for card in cards for name in (card.resource, card.driver))
+    """Return the thousandths of each resource, driver and variant."""
+    counts = Counter(name for card in cards for name in _list_names(card))
     return Counter({name: count * DEVICE_UNITS for name, count in counts.items()})
+
+
+def _list_names(card: Card) -> list[str]:
+    return list(dict.fromkeys(filter(None, (card.resource, card.driver, card.variant))))
+
+
+def _to_selection(card: Card) -> Selection:
+    return Selection.MIG if is_gpu_slice(card.resource) else Selection.WHOLE
+
+
+def charge_named(card: Card, count: int, *, is_published: bool) -> Charge:
+    """Return the charge of a request for GPUs like `card`, which a node may or may not publish."""
+    requests = Counter(dict.fromkeys(_list_names(card), count * DEVICE_UNITS))
+    return Charge(
+        resources=Counter(to_amounts(requests)),
+        requests=requests,
+        selections=frozenset([_to_selection(card)]),
+        variant=card.variant,
+        is_uncertain=not is_published,
+    )
 
 
 def charge_cards(cards: Sequence[Card]) -> Charge:
     """Return the charge of an allocated claim, which ties its pods to the node of these GPUs."""
     requests = count_cards(cards)
-    selections = frozenset(
-        Selection.MIG if is_gpu_slice(card.resource) else Selection.WHOLE for card in cards
-    )
+    selections = frozenset(map(_to_selection, cards))
     resources = Counter(to_amounts(requests))
     return Charge(resources, requests, tuple(cards), selections, is_uncertain=True)
 
@@ -105,7 +128,7 @@ def estimate_request(
         request: The request.
         device_class: Its class.
         node_sizes: The numbers of such GPUs on the nodes that the pod may use.
-        is_irregular: Whether the driver has devices that are not registered as GPUs.
+        is_irregular: Whether those nodes have devices that are not registered as GPUs.
     """
     is_selective = request.is_selective or device_class.is_selective
     most = request.number or max(node_sizes, default=1)

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.core.model.quantities import AMOUNT_MAX, DEVICE_UNITS
+from raftalloc.integrations.kubernetes.model.selectors import Equalities, read_equalities
 
 if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Object
+
+_COUNT_MAX: Final = AMOUNT_MAX // DEVICE_UNITS
+"""Kubernetes accepts any 64-bit count, which would overflow in thousandths."""
 
 
 class ClaimReference(NamedTuple):
@@ -26,6 +32,7 @@ class DeviceRequest(NamedTuple):
     Attributes:
         number: The number of devices, or None for all that a node has.
         is_selective: Whether it may refuse some devices of the class.
+        equalities: All that it demands of them, or None if it has other conditions.
     """
 
     device_class: str
@@ -33,6 +40,7 @@ class DeviceRequest(NamedTuple):
     is_selective: bool
     is_admin: bool
     tolerates_taints: bool
+    equalities: Equalities | None
 
 
 class DeviceId(NamedTuple):
@@ -102,12 +110,15 @@ def _project_requests(spec: Object) -> tuple[tuple[DeviceRequest, ...], ...]:
     has_constraints = bool(devices.get("constraints"))
 
     def project(option: Object) -> DeviceRequest:
+        count = min(option.get("count", 1), _COUNT_MAX)
+        has_other_conditions = has_constraints or bool(option.get("capacity"))
         return DeviceRequest(
             device_class=option.get("deviceClassName", ""),
-            number=None if option.get("allocationMode") == "All" else option.get("count", 1),
-            is_selective=has_constraints or bool(option.get("selectors") or option.get("capacity")),
+            number=None if option.get("allocationMode") == "All" else count,
+            is_selective=has_other_conditions or bool(option.get("selectors")),
             is_admin=bool(option.get("adminAccess")),
             tolerates_taints=bool(option.get("tolerations")),
+            equalities=None if has_other_conditions else read_equalities(option.get("selectors")),
         )
 
     return tuple(

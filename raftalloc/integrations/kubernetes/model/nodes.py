@@ -35,7 +35,7 @@ from raftalloc.integrations.kubernetes.model.quantities import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.api import Object
     from raftalloc.integrations.kubernetes.model.pods import Gated
@@ -96,6 +96,7 @@ class Node:
         """Return whether kube-scheduler's node, affinity and taint filters would pass."""
         return (
             self.serves(pod.gpu_resource)
+            and (not pod.gpu_variant or pod.gpu_variant in self.offers)
             and pod.selector.matches(self.labels)
             and tolerates(pod.tolerations, self.taints + self.cordon_taints)
         )
@@ -194,6 +195,20 @@ def _renumber(devices: list[Card], held_cards: Mapping[int, Card]) -> None:
                 break
 
 
+def _keep_held(
+    node: Node, devices: list[Card], models: Sequence[str], held: Collection[int]
+) -> list[Card]:
+    """Add the registered devices that running pods hold, if the node now reports too few.
+
+    `models` is the registered list, and `held` has numbers in it.
+    """
+    numbers = sorted(number for number in held if number < len(models))
+    if not (node.gpu_resource or node.gpu_drivers or node.gpu_slices) and numbers:
+        # An allocation is charged for the models at its numbers. The idle devices in between match no pod.
+        return [Card("", "", model) for model in models[: numbers[-1] + 1]]
+    return devices + [Card("", "", models[number]) for number in numbers[len(devices) :]]
+
+
 def _describe_memory(devices: Sequence[Card]) -> dict[str, str]:
     sizes = [card.memory_gb for card in devices]
     if min(sizes, default=0) <= 0:
@@ -214,6 +229,9 @@ def build_registration(
     *,
     taken_cards: Iterable[Card] = (),
     held_cards: Mapping[int, Card] = {},
+    withdrawn: Sequence[Card] = (),
+    registered_models: Sequence[str] = (),
+    held_numbers: Collection[int] = (),
 ) -> fleet_pb2.NodeValues:
     """Describe a node to raftalloc.
 
@@ -226,10 +244,16 @@ def build_registration(
         selected: The label keys that waiting pods select on, which go first if not all fit.
         taken_cards: The claimed GPUs among `taken`.
         held_cards: The claimed GPU behind each device number that an allocation has.
+        withdrawn: The GPUs that pods use, although no slice offers them any more.
+        registered_models: The device list of the last registration.
+        held_numbers: The numbers in that list which the allocations of bound pods have.
     """
-    capacity = Counter(node.allocatable) - taken
-    devices = _list_devices(node, capacity, taken_cards)
+    # A GPU in use still counts, but only what the node offers decides which pods may come.
+    counted = with_cards(node, sorted([*node.cards, *withdrawn]), ()) if withdrawn else node
+    capacity = Counter(counted.allocatable) - taken
+    devices = _list_devices(counted, capacity, taken_cards)
     _renumber(devices, held_cards)
+    devices = _keep_held(node, devices, registered_models, held_numbers)
     del capacity[GPU]  # The device list stands for it.
     # Attributes are added in order of importance, because those beyond the limit are dropped.
     attributes = {naming.CLUSTER_ATTRIBUTE: cluster, naming.NAME_ATTRIBUTE: node.name}

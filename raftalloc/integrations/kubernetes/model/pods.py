@@ -83,6 +83,7 @@ class Gated:
         is_last_gate: Whether no other gate would hold the pod after a grant.
         affinity_terms: The terms of the required node affinity, as written.
         gpu_resource: The GPU resource that the pod requests, or else the driver that it claims from, or "".
+        gpu_variant: The `Charge.variant` of its claims.
         preferred_terms: The terms of the preferred node affinity, as written.
         has_constraints: Whether it has hard rules that raftalloc does not model, besides `volume_claims`.
         has_pod_rules: Whether some of those depend on the other pods of a node.
@@ -103,6 +104,7 @@ class Gated:
     has_preferences: bool
     volume_claims: tuple[str, ...]
     peers: tuple[placement_rules.PodSelector, ...]
+    gpu_variant: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +237,7 @@ class Pod:
 
     @property
     def awaits_free_gpus(self) -> bool:
-        """Whether kube-scheduler has found too few GPUs for claims that would take any."""
+        """Whether kube-scheduler has found too few GPUs for claims that would take any of the granted model."""
         takes_any = self.charge.driver and not (
             self.charge.is_uncertain or self.charge.has_uncharged
         )
@@ -534,6 +536,8 @@ def with_charge(pod: Pod, charge: Charge) -> Pod:
     gated = pod.gated
     if gated and gated.gpu_resource in ("", *GPU_DRIVERS):
         gated = replace(gated, gpu_resource=charge.driver)
+    if gated and gated.gpu_variant != charge.variant:
+        gated = replace(gated, gpu_variant=charge.variant)
     return replace(
         pod, resources=dict(resources), requests=dict(requests), gated=gated, charge=charge
     )

@@ -136,13 +136,14 @@ class NodeNeeds(NamedTuple):
     selector: NodeSelector
     tolerations: tuple[Toleration, ...]
     gpu_resource: str
+    gpu_variant: str
 
 
 def node_needs(pod: Pod) -> NodeNeeds:
     spec = requirements(pod)
     # Order and duplicates must not make equal pods differ. `repr` only provides a fixed order.
     tolerations = tuple(sorted(set(spec.tolerations), key=repr))
-    return NodeNeeds(spec.selector, tolerations, spec.gpu_resource)
+    return NodeNeeds(spec.selector, tolerations, spec.gpu_resource, spec.gpu_variant)
 
 
 def shape(pod: Pod) -> Hashable:

@@ -50,10 +50,16 @@ def find_priority(view: View, pods: Iterable[Pod]) -> Priority.ValueType:
 
 
 def _gpu_models(view: View, pod: Pod) -> list[str]:
-    """Return the models that keep whole GPUs and slices (as of MIG) apart, or [] if any device will do."""
+    """Return the models that its claims name, or that keep whole GPUs and slices (as of MIG) apart.
+
+    The result is [] if any device will do.
+    """
     if GPU not in pod.resources or pod.gated is None:
         return []
     slices = sorted(filter(is_gpu_slice, pod.requests))
+    if variant := pod.charge.variant:
+        named = view.claims.devices.find_models(variant, pod.claim_nodes)
+        return sorted(named.union(name for name in slices if name != variant))
     resource = pod.gated.gpu_resource
     nodes = [node for node in view.nodes.items.values() if resource and node.serves(resource)]
     if pod.charge.selections == {Selection.MIG}:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest
 from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import base_kind, format_quantity
-from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS
+from raftalloc.integrations.kubernetes.model.devices import GPU_DRIVERS, read_variant
 from raftalloc.integrations.kubernetes.model.naming import parse_agent
 from raftalloc.integrations.kubernetes.model.quantities import MIB, format_resource, resource_kind
 from raftalloc.integrations.kubernetes.placement.demand import requirements
@@ -115,6 +115,21 @@ def find_unadvertised_resource(pods: Sequence[Pod], nodes: Collection[Node]) -> 
                 f"no node advertises {name}{scope}; a device plugin is needed, "
                 "or a resource claim if the nodes use dynamic resource allocation (DRA)"
             )
+    return ""
+
+
+def find_unpublished_gpu(pods: Sequence[Pod], nodes: Collection[Node]) -> str:
+    """Describe the first product or MIG profile that the pods' claims name and their nodes lack, or return ""."""
+    for variant, selector in dict.fromkeys(
+        (pod.charge.variant, requirements(pod).selector) for pod in pods
+    ):
+        selected = [node for node in nodes if variant and selector.matches(node.labels)]
+        published = {card.variant for node in selected for card in node.cards} - {""}
+        if variant and variant not in published:
+            name, value = read_variant(variant)
+            others = sorted(text for key, text in map(read_variant, published) if key == name)
+            found = f"; its values are {', '.join(others[:_VALUES_MAX])}" if others else ""
+            return f"no node that the pod selects has a GPU with {name} == '{value}'{found}"
     return ""
 
 

@@ -1,7 +1,8 @@
 """Register the Kubernetes nodes with raftalloc.
 
 Invariant: a node's registered capacity is its allocatable amount, less what pods use without an
-allocation. A node with 8 cores and an unmanaged 1-core DaemonSet pod is registered with 7.
+allocation. A node with 8 cores and an unmanaged 1-core DaemonSet pod is registered with 7. A GPU that
+the node no longer offers stays registered while a pod uses it, or its model's quota would look free.
 
 Labels become attributes. Two cases depend on the pods that wait:
 
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.agent.registration import find_node, merge_node
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.integrations.kubernetes.apiserver.api import NODES
 from raftalloc.integrations.kubernetes.caches.occupancy import adjust_count
 from raftalloc.integrations.kubernetes.model.naming import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE
@@ -30,6 +32,8 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, unix_
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.devices import Card
@@ -66,6 +70,8 @@ class NodeDiscovery:
         """For each node, the UIDs of the pods that its last registration subtracted."""
         # The names of the nodes that have been crowded. They are registered again for a new label key.
         self._crowded: set[str] = set()
+        self._retaining: set[str] = set()
+        """The nodes whose last registration had GPUs that they no longer offer."""
         self._unsettled: set[str] = set()
         """The nodes of the first list that have not been reconciled yet."""
         self._registered_at: dict[str, int] = {}
@@ -147,19 +153,18 @@ class NodeDiscovery:
 
     def _affects_capacity(self, pod: Pod) -> bool:
         """Return whether a pod was subtracted from its node's registration, should be now, or may reorder it."""
-        if self._has_chosen_cards(pod):
+        if self._has_chosen_cards(pod) or pod.node in self._retaining:
             return True
         return pod.uid in self._subtracted.get(pod.node, ()) or bool(self._unallocated(pod))
 
     def _has_chosen_cards(self, pod: Pod) -> bool:
         """Return whether a pod has claimed GPUs on a node whose GPUs differ."""
         node = self._view.nodes.items.get(pod.node) if pod.charge.cards else None
-        return node is not None and len(set(node.cards)) > 1
+        return node is not None and len({*node.cards, *pod.charge.cards}) > 1
 
-    def _number_cards(self, pod: Pod) -> dict[int, Card]:
+    def _device_numbers(self, pod: Pod) -> list[int]:
         allocation = self._view.allocations.get(pod.allocation_id)
-        numbers = allocation.devices if allocation and allocation.node_id == pod.node else ()
-        return dict(zip(sorted(numbers), sorted(pod.charge.cards), strict=False))
+        return sorted(allocation.devices) if allocation and allocation.node_id == pod.node else []
 
     def _unallocated(self, pod: Pod) -> Counter[str]:
         """Return the amounts that a bound pod uses beyond its allocation, if it has one."""
@@ -179,6 +184,11 @@ class NodeDiscovery:
 
     def _is_ours(self, node: fleet_pb2.Node) -> bool:
         return node.attributes.get(CLUSTER_ATTRIBUTE) == self._view.cluster
+
+    async def drop_withdrawn_gpus(self, ending: Iterable[Allocation]) -> None:
+        """Update the nodes of allocations before their release, which must not free a withdrawn GPU."""
+        for name in self._retaining.intersection(each.node_id for each in ending):
+            await self.reconcile(name)
 
     async def reconcile(self, name: str) -> None:
         """Make raftalloc's record of a node (`registered`) match the Kubernetes node (`node`)."""
@@ -214,6 +224,7 @@ class NodeDiscovery:
 
     def _forget(self, name: str) -> None:
         self._crowded.discard(name)
+        self._retaining.discard(name)
         self._subtracted.pop(name, None)
         self._registered_at.pop(name, None)
 
@@ -223,7 +234,9 @@ class NodeDiscovery:
         `CORDON_ATTRIBUTE` identifies a cordon as the controller's. It is set before the cordon and
         removed after it, so that a crash in between cannot leave a cordon that looks like an operator's.
         """
-        wanted = self._describe(node)
+        wanted, is_retaining = self._describe(node, registered)
+        if is_retaining:
+            self._retaining.add(node.name)
         is_our_cordon = registered is not None and CORDON_ATTRIBUTE in registered.attributes
         state = registered.state if registered else fleet_pb2.Node.STATE_READY
         is_open = state == fleet_pb2.Node.STATE_READY
@@ -245,23 +258,37 @@ class NodeDiscovery:
             )
             request = fleet_pb2.RegisterNodeRequest(node_id=node.name, static=True, merge=merge)
             self._registered_at[node.name] = (await merge_node(self._view.client, request)).index
+        if not is_retaining:  # Only now, because a release must wait for the registration.
+            self._retaining.discard(node.name)
         if node.cordon_reason and is_open:
             await self._fleet.cordon(fleet_pb2.CordonRequest(node_id=node.name))
 
-    def _describe(self, node: Node) -> fleet_pb2.NodeValues:
-        """Return the values to register. Also record the pods subtracted, and whether it is crowded."""
+    def _describe(
+        self, node: Node, registered: fleet_pb2.Node | None
+    ) -> tuple[fleet_pb2.NodeValues, bool]:
+        """Return the values to register, and whether they have GPUs that the node no longer offers.
+
+        Also record the pods subtracted, and whether the node is crowded.
+        """
         taken: Counter[str] = Counter()
         cards: list[Card] = []
         held_cards: dict[int, Card] = {}
         subtracted: set[str] = set()
         self._subtracted[node.name] = subtracted
-        for pod in self._view.occupancy.on(node.name):
+        pods = self._view.occupancy.on(node.name)
+        withdrawn = self._view.claims.find_withdrawn(node.name, pods)
+        held_numbers = {
+            n for pod in pods if GPU in pod.resources for n in self._device_numbers(pod)
+        }
+        for pod in pods:
             if amounts := self._unallocated(pod):
                 taken.update(amounts)
                 cards += pod.charge.cards
                 subtracted.add(pod.uid)
             elif self._has_chosen_cards(pod):
-                held_cards |= self._number_cards(pod)
+                held_cards.update(
+                    zip(self._device_numbers(pod), sorted(pod.charge.cards), strict=False)
+                )
         markers = [selector.marker for selector in self._marked if selector.matches(node.labels)]
         values = build_registration(
             node,
@@ -271,10 +298,14 @@ class NodeDiscovery:
             self._selected,
             taken_cards=cards,
             held_cards=held_cards,
+            withdrawn=withdrawn,
+            registered_models=[device.model for device in registered.devices] if registered else (),
+            held_numbers=held_numbers,
         )
         if len(values.attributes) == ATTRIBUTES_MAX:
             self._crowded.add(node.name)
-        return values
+        offered = max(node.allocatable.get(GPU, 0) - taken[GPU], 0) // DEVICE_UNITS
+        return values, bool(withdrawn) or len(values.devices) > offered
 
 
 def _reported_values(node: fleet_pb2.Node) -> dict[str, str]:

@@ -43,6 +43,7 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
 from raftalloc.integrations.kubernetes.scheduling.causes import (
     find_unadvertised_resource,
     find_unmatched_selector,
+    find_unpublished_gpu,
 )
 from raftalloc.integrations.kubernetes.scheduling.claim_draws import SharedDraws
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
@@ -217,6 +218,7 @@ class Requester:
                 message = (
                     find_unmatched_selector(demand.pods, nodes)
                     or find_unadvertised_resource(demand.pods, nodes)
+                    or find_unpublished_gpu(demand.pods, nodes)
                     or message
                 )
             self._on_rejected(agent, demand, message, rejection.code)

@@ -70,7 +70,7 @@ class PodScheduler:
     ) -> None:
         self.actions: Counter[str] = Counter()
         self._view = view
-        self._nodes_settled = discovery.settled
+        self._discovery = discovery
         self._queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self._queue.add)
         requeuer = Requeuer(view, self._members, recorder, self.actions, bind_timeout)
@@ -98,7 +98,7 @@ class PodScheduler:
         self.queues = (self._queue, *(part.queue for part in parts))
 
     async def run(self) -> None:
-        await self._nodes_settled.wait()
+        await self._discovery.settled.wait()
         await run_components(self.queues)
 
     async def _reconcile(self, agent: str) -> None:
@@ -109,6 +109,7 @@ class PodScheduler:
             await self._view.check_rules()  # A raised rules version ends the pinning of pods.
         # The cache may hold only a part of a gang that has just been granted.
         allocations = await self._view.allocations.read(agent) if is_group else []
+        await self._discovery.drop_withdrawn_gpus(self._view.allocations.of(agent))
         # This is the last wait before the pods are read, so no GPU is released that another has taken over.
         await self._supervisor.claim_growth.catch_up()
         if not is_group:

@@ -39,7 +39,12 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.model.pods import is_provided, parse_time
 from raftalloc.integrations.kubernetes.model.quantities import POD_SLOTS
-from raftalloc.integrations.kubernetes.placement.claim_victims import find_pod_to_evict, lacks_gpus
+from raftalloc.integrations.kubernetes.placement.claim_victims import (
+    find_pod_to_evict,
+    find_sharers,
+    is_outranked_by,
+    lacks_gpus,
+)
 from raftalloc.integrations.kubernetes.placement.node_assignments import (
     has_surplus_gpus,
     rebind,
@@ -48,6 +53,7 @@ from raftalloc.integrations.kubernetes.placement.node_assignments import (
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
 from raftalloc.integrations.kubernetes.runtime.workqueue import (
     CATCH_UP_SECONDS,
+    for_each,
     monotonic,
     unix_time,
 )
@@ -295,19 +301,41 @@ class Supervisor:
         if should_evict and not pod.is_deleting:
             if not await self._preemptors.confirm(allocation):
                 return _CONFIRM_SECONDS
-            await self._close_claims(pod, allocation)
-            await self._evict(pod, "Preempted", message)
+            is_for_claims = await self._close_claims(pod, allocation)
+            sharers = self._find_fellow_victims(pod, allocation) if is_for_claims else []
+
+            async def evict(victim: Pod) -> None:
+                await self._evict(victim, "Preempted", message)
+
+            await for_each([pod, *sharers], evict)
         elif should_evict:
             await self._close_claims(pod, allocation)
         elif refusal := self.victims.refusals.get(allocation.id):
             self._report_blocked(pod, message, refusal)
         return EVICTION_RETRY_SECONDS
 
-    async def _close_claims(self, pod: Pod, victim: Allocation) -> None:
-        """Keep a victim's replacement from joining the shared claims whose GPUs the preemptor needs."""
+    async def _close_claims(self, pod: Pod, victim: Allocation) -> bool:
+        """Keep a victim's replacement from joining the shared claims whose GPUs the preemptor needs.
+
+        Returns:
+            Whether there are any.
+        """
         claims = shared_claims(pod) if GPU in victim.resources else set()
-        if claims and await lacks_gpus(self._view, victim.preemptor_id):
-            self._view.claims.close(claims, victim.preemptor_id)
+        if not (claims and await lacks_gpus(self._view, victim.preemptor_id)):
+            return False
+        self._view.claims.close(claims, victim.preemptor_id)
+        return True
+
+    def _find_fellow_victims(self, pod: Pod, victim: Allocation) -> list[Pod]:
+        """Return the other pods of a victim's claims, if all may leave. One by one, their grace periods add up."""
+        pairs = find_sharers(self._view, [pod], {pod.allocation_id: victim})
+        sharers = [self._view.pods.items[key] for key in {sharer.key for _, sharer in pairs}]
+        preemptor = self._view.allocations.get(victim.preemptor_id)
+        for sharer in sharers:
+            is_outranked = preemptor is not None and is_outranked_by(self._view, sharer, preemptor)
+            if not (sharer.is_managed and (sharer.rank <= pod.rank or is_outranked)):
+                return []
+        return [sharer for sharer in sharers if not sharer.is_deleting]
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
