@@ -58,7 +58,7 @@ async def _cpu_seconds(client: Client, pid: int, file: Path) -> dict[str, float]
     least: dict[str, float] = {}
     for name, operation in [*operations.items()] * _REPEATS:
         await client.admin.record_backup(admin_pb2.RecordBackupRequest())  # Defeats any cache.
-        file.unlink(missing_ok=True)
+        await asyncio.to_thread(file.unlink, missing_ok=True)
         started = precise_cpu_seconds(pid)
         await operation()
         seconds = precise_cpu_seconds(pid) - started
