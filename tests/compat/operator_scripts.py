@@ -59,6 +59,7 @@ def urgent_work_beside_a_limit(manager):
 def submit_before_upgrade(manager):
     manager.register_node("a", {"cpu": 1})
     raftalloc("submit", "cpu=1", "--agent", POD)
+    return count_live_rows(manager)  # The query makes this release store the allocation's history.
 
 
 def count_live_rows(manager):

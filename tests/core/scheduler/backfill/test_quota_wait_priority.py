@@ -137,12 +137,11 @@ def probe_idle_units(seed, rules):
 
 
 def inverted_seeds(seeds, rules):
-    """Return the seeds in which work is refused what rules 9 grant, although it outranks every waiter."""
+    """Return the seeds in which work is refused idle units, although it outranks every waiter."""
     inverted = []
     for seed in range(seeds):
         waiting, refused = probe_idle_units(seed, rules)
-        _, refused_anyway = probe_idle_units(seed, RULES_9)
-        if any(each > max(waiting) and each not in refused_anyway for each in refused):
+        if any(each > max(waiting) for each in refused):
             inverted.append(seed)
     return inverted
 
