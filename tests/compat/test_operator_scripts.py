@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.test_programs import WORKING_TREE, User
+from tests.compat.user import WORKING_TREE, User
 from tests.marks import release_source
 from tools.support import releases
 

@@ -4,12 +4,9 @@ The runs on those releases are heavy tests, so the campaign makes them. Each pri
 """
 
 import asyncio
-import json
 import os
 import signal
-import subprocess
-import sys
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,14 +14,14 @@ import pytest
 from raftalloc import ResourceManager, SyncResourceManager, __version__
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.config import load_config
-from tests.marks import WITHOUT_NUMBA, heavy_after_first, release_source
+from tests.compat.user import WORKING_TREE, User
+from tests.marks import heavy_after_first, release_source
 from tests.server.support.lossy_proxy import LossyProxy
 from tools.support import releases
 from tools.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
-WORKING_TREE = "working tree"
 HELD_THEN_RELEASED = [1, 0]
 FORMS = {
     "acquire_block": HELD_THEN_RELEASED,
@@ -100,40 +97,6 @@ DIFFERENCES = {
     },
 }
 """By release and program, the result in that release and its reason."""
-
-
-@dataclass(frozen=True)
-class User:
-    """Runs one version's commands and programs in a directory."""
-
-    version: str
-    source: Path
-    home: Path
-    directory: Path
-    endpoints: str = ""
-    variables: dict[str, str] = field(default_factory=dict)
-
-    def python(self, *arguments):
-        environment = {
-            **os.environ,
-            "PYTHONPATH": f"{self.source}{os.pathsep}{WITHOUT_NUMBA}",
-            "XDG_CONFIG_HOME": str(self.home),
-            "RAFTALLOC_ENDPOINTS": self.endpoints,
-            **self.variables,
-        }
-        self.directory.mkdir(exist_ok=True)
-        return subprocess.check_output(
-            [sys.executable, *arguments], cwd=self.directory, env=environment, text=True
-        )
-
-    def command(self, line):
-        return self.python("-m", "raftalloc.cli.main", *line.split())
-
-    def run(self, *names):
-        return json.loads(self.python(str(Path(__file__).with_name("programs.py")), *names))
-
-    def allocator(self, **arguments):
-        return self.run(f"allocator={json.dumps(arguments, default=str)}")[0]
 
 
 @pytest.fixture(

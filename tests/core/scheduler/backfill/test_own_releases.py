@@ -9,14 +9,9 @@ from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.core.model.rules import RULES_8, RULES_9
 from raftalloc.core.query import views
 from raftalloc.core.state.root import RULES_VERSION
+from tests.core.scheduler.backfill.support import UNIT, gpu_node, has_started
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
-
-UNIT = 1_000
-
-
-def gpu_node(name, cards=8):
-    return node(name, devices=("a100",) * cards, cpu=64)
 
 
 def queue_behind_limit(harness, **fields):
@@ -34,10 +29,6 @@ def fill_with_low_work(harness, kind="gpu"):
     while harness.submit(job).status == GRANTED:
         granted += 1
     return granted
-
-
-def has_started(harness, request_id):
-    return any(each.request_id == request_id for each in harness.live_grants())
 
 
 @pytest.mark.parametrize("held_cards", [1, 3, 6])

@@ -8,7 +8,7 @@ from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM, NO_BACKFI
 from raftalloc.core.model.events import Promised
 from raftalloc.core.model.records import GRANTED, QUEUED, REJECTED
 from raftalloc.core.model.rules import RULES_9, RULES_10, RULES_11
-from tests.core.scheduler.backfill.test_own_releases import UNIT, gpu_node, has_started
+from tests.core.scheduler.backfill.support import UNIT, gpu_node, has_started
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
