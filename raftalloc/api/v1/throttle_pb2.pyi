@@ -1696,6 +1696,7 @@ class CallPricing(_message.Message):
     COST_BUDGETED_FIELD_NUMBER: _builtins.int
     BALANCES_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
+    TOKENS_PRICED_FIELD_NUMBER: _builtins.int
     list_provider: _builtins.str
     """If the model's prices are imported, their provider in genai-prices. Calls should then carry
     their own cost.
@@ -1708,6 +1709,8 @@ class CallPricing(_message.Message):
     """Whether a cost budget binds the holder."""
     quota: _builtins.str
     """The quota that pays for the holder's calls. A server before 0.11.0 sends none."""
+    tokens_priced: _builtins.bool
+    """Whether the cluster has a price for the model's tokens or, without a model, for any."""
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
         """The budgets that bind the holder, for use during an outage."""
@@ -1721,10 +1724,11 @@ class CallPricing(_message.Message):
         cost_budgeted: _builtins.bool = ...,
         balances: _abc.Iterable[Global___BudgetBalance] | None = ...,
         quota: _builtins.str = ...,
+        tokens_priced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "quota", b"quota", "requests_priced", b"requests_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "quota", b"quota", "requests_priced", b"requests_priced", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

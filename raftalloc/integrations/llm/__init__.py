@@ -1,6 +1,6 @@
 """Rate limits, budgets and billed usage for the OpenAI and Anthropic SDKs.
 
-Only `transport` and `body` know the HTTP library. `meter` is the entry point for another one.
+Only `transport`, `body`, `raised` and `nesting` know the HTTP library. `meter` is the entry point for another one.
 """
 
 from raftalloc.integrations.llm.estimate import Tokens, estimate_tokens

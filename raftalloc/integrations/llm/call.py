@@ -106,6 +106,14 @@ class Quote(NamedTuple):
     forecast: Forecast
     pricing: Callable[[], CallPricing | None]
 
+    @property
+    def is_unmetered(self) -> bool:
+        """Whether the call hides its cost, and is not simply priced by the request, like a search API's."""
+        pricing = self.pricing() if self.plan.hides_cost else None
+        if pricing is None:
+            return False
+        return bool(pricing.list_provider) or (pricing.requests_priced and pricing.tokens_priced)
+
     def price(self, counts: Counts, unseen: int | None = None) -> TokenUsage:
         """Price an estimate. For `unseen`, see `Details.unseen_tokens`."""
         if not any(counts):
@@ -281,6 +289,11 @@ class Call(Exchange):
             if not self._is_final:
                 self._permit.amend(**self._cost(reader))
 
+    def on_retrieved(self, reader: ResponseReader) -> None:
+        """Bill the final usage of a background call, and let later estimates learn from it."""
+        self.amend(reader)
+        self._on_settled(self, reader)
+
     def _report(self, error: BaseException | None) -> None:
         reader = self._reader
         with self._lock:
@@ -318,7 +331,10 @@ class Call(Exchange):
         is_free |= reader.is_refusal or (self._status >= 300 and not reader.reported)
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
-            return {**Charge()._asdict(), "usage": TokenUsage()}
+            is_unmetered = self.quote.is_unmetered and not is_free
+            # One estimated token keeps the reports from calling a price of 0 exact.
+            least = self.quote.price(Counts(1, 0)) if is_unmetered else TokenUsage()
+            return {**Charge()._asdict(), "usage": least}
         typical, cautious, unreported = self.quote.forecast
         # Without a limit, the output may be longer than expected.
         visible = reader.document_tokens if estimate.output and not plan.limit[1] else 0
@@ -359,7 +375,7 @@ class Retrieval(Exchange):
     def _report(self, error: BaseException | None) -> None:  # noqa: ARG002
         reader = self._reader
         if self._status < 300 and reader.has_final_usage:
-            self._call.amend(reader)
+            self._call.on_retrieved(reader)
 
 
 class Sweeper:

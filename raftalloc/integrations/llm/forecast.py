@@ -21,6 +21,8 @@ CAUTIOUS_INPUT_TOKENS: Final = 200_000
 SAMPLES_MAX: Final = 64
 HALVING_SAMPLES: Final = 4
 """The number of calls that halves the cautious output estimate."""
+_BACKGROUND: Final = "\nbackground"
+"""Ends the key of background calls, which are usually far longer than the others."""
 
 
 class Unknowns(NamedTuple):
@@ -36,6 +38,7 @@ class Unknowns(NamedTuple):
         images: See `Unseen`.
         likely: See `Unseen`.
         is_sized: See `Unseen`.
+        is_background: Whether its usage arrives only with a later retrieval.
     """
 
     output: bool = False
@@ -47,6 +50,7 @@ class Unknowns(NamedTuple):
     images: int = 0
     likely: int = 0
     is_sized: bool = False
+    is_background: bool = False
 
     @property
     def kind(self) -> str:
@@ -83,19 +87,20 @@ class Forecaster:
         previous_id = unknowns.previous_id
         stored = self._responses.get(f"{caller} {previous_id}") if previous_id else 0
         prompt += stored or 0
-        similar = tuple(self._surpluses.get(f"{key} {unknowns.kind}") or ())
+        similar = _samples(self._surpluses, f"{key} {unknowns.kind}", unknowns)
         is_unknown = unknowns.input or stored is None or unknowns.images > CAUTIOUS_INPUT_TOKENS
         caution = CAUTIOUS_INPUT_TOKENS if is_unknown else unknowns.images
         if is_unknown or unknowns.encoded:
             unreported = _likely_surplus(unknowns, similar, stored)
             surplus = max(surplus, caution + unknowns.encoded, unreported, *similar)
         else:
-            unreported = _likely_surplus(unknowns, similar, stored) if unknowns.images else 0
+            may_add_input = unknowns.images or unknowns.is_background
+            unreported = _likely_surplus(unknowns, similar, stored) if may_add_input else 0
             surplus += caution
         typical = cautious = estimate.output
         if unknowns.output:
             choices = max(1, estimate.output // DEFAULT_OUTPUT_TOKENS)
-            seen = tuple(self._outputs.get(key) or ())
+            seen = _samples(self._outputs, key, unknowns)
             floor = CAUTIOUS_OUTPUT_TOKENS * HALVING_SAMPLES // (HALVING_SAMPLES + len(seen))
             cautious = max(choices * floor, 2 * max(seen, default=0))
             if seen:
@@ -107,10 +112,12 @@ class Forecaster:
     ) -> None:
         """Learn from a call whose usage the provider reported."""
         key = f"{caller} {model}"
+        mode = _BACKGROUND if unknowns.is_background else ""
         if unknowns.output:
-            _append(self._outputs, key, actual.output)
+            _append(self._outputs, key + mode, actual.output)
         # Kept apart, so that a large attachment does not slow down the calls without one.
-        _append(self._surpluses, f"{key} {unknowns.kind}", max(0, actual.input - estimate.input))
+        surplus = max(0, actual.input - estimate.input)
+        _append(self._surpluses, f"{key} {unknowns.kind}{mode}", surplus)
 
     def record_response(self, caller: str, response_id: str, actual: Tokens) -> None:
         self._responses.put(f"{caller} {response_id}", sum(actual))
@@ -127,6 +134,12 @@ def _likely_surplus(unknowns: Unknowns, similar: tuple[int, ...], stored: int | 
     usual = max(unknowns.likely, median_low(similar) - (stored or 0))
     bound = unknowns.attached + unknowns.encoded + unknowns.images
     return min(usual, bound) if bound and has_only_attachments else usual
+
+
+def _samples(samples: Recent[deque[int]], key: str, unknowns: Unknowns) -> tuple[int, ...]:
+    """Return the samples for a call. Until a background call has been retrieved, the others stand in."""
+    own = samples.get(key + _BACKGROUND) if unknowns.is_background else None
+    return tuple(own or samples.get(key) or ())
 
 
 def _append(samples: Recent[deque[int]], key: str, value: int) -> None:

@@ -62,8 +62,11 @@ _ONE_SEARCH_MODELS: Final = ("gemini-1", "gemini-2")
 # The library refuses to guess how media and cache reads overlap.
 _NO_CACHED_MEDIA: Final = {f"cache_{kind}_read_tokens": 0 for kind in _MEDIA}
 _AUDIO_TOKENS_PER_SECOND: Final = 32
-# These Bedrock ARNs end in a model ID.
-_ARN_PREFIX: Final = re.compile(r"^arn:[^/]+:(foundation-model|inference-profile)/")
+# These Bedrock ARNs and Google resource names end in a model ID.
+_RESOURCE_PREFIX: Final = re.compile(
+    r"^arn:[^/]+:(foundation-model|inference-profile)/"
+    r"|^(projects/[^/]+/locations/[^/]+/)?(publishers/[^/]+/)?models/"
+)
 _MINUTE_MS: Final = 60_000
 _PROVIDERS: Final = data_snapshot.get_snapshot().providers
 _clock: Final = SystemClock()
@@ -224,7 +227,7 @@ class _Rates:
 
 
 def _find_model(provider: types.Provider, name: str) -> types.ModelInfo | None:
-    return provider.find_model(_ARN_PREFIX.sub("", name.lower()), all_providers=_PROVIDERS)
+    return provider.find_model(_RESOURCE_PREFIX.sub("", name.lower()), all_providers=_PROVIDERS)
 
 
 @functools.lru_cache(1_024)

@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc import CallOutcome, TokenUsage
 from raftalloc.client.throttle.limiter import quota_key
@@ -44,15 +44,30 @@ if TYPE_CHECKING:
 
 Estimator = Callable[[str, JsonObject], Tokens]
 
+_UNMETERED: Final = (
+    "the real cost of batch jobs, video, hosted agents and other calls that report no usage is "
+    "missing from budgets and cost reports; compare with the provider's bill"
+)
+_BACKGROUND: Final = (
+    "a background call counts against its budget only at an estimate, until this process retrieves "
+    "its result; retrieve results before you start more"
+)
+
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The usage of earlier calls, and the background calls whose usage is still to come."""
+    """The usage of earlier calls, the background calls whose usage is still to come, and the warnings given."""
 
     forecaster: Forecaster = field(default_factory=Forecaster)
     unfinished: Recent[Call] = field(default_factory=Recent)
+    warnings: set[str] = field(default_factory=set)
+
+    def warn_once(self, message: str) -> None:
+        if message not in self.warnings:
+            self.warnings.add(message)
+            _log.warning("%s", message)
 
 
 @functools.cache
@@ -93,6 +108,7 @@ class Meter:
         self._sweeper = Sweeper(may_abandon=sweeps)
         self._forecaster = history.forecaster
         self._has_prices = False
+        self.warn_once = history.warn_once
 
     def plan(
         self, method: str, path: str, content: bytes | JsonObject, host: str = ""
@@ -104,7 +120,7 @@ class Meter:
         if method != "POST" or is_cancellation or is_free:
             return None
         if path.endswith("/batches"):
-            _log.warning("the tokens of a batch job are missing from budgets and cost reports")
+            self.warn_once(_UNMETERED)
         if not isinstance(content, dict):
             return self.plan_body(path, parse_object(content), host)
         # A caller's own estimator expects an empty body for an upload.
@@ -131,6 +147,7 @@ class Meter:
         if not counting.counts_cache_reads:
             cache = self._prompt_cache.predict(model, body)
         is_stream = body.get("stream") is True and not body.get("background")
+        is_background = body.get("background") is True
         limit = declared_limit(body)
         parts = request_parts(body)
         tools = find_hosted_tools(path, model, body, parts) if runs_model else None
@@ -148,6 +165,7 @@ class Meter:
                 images=unseen.images,
                 likely=unseen.likely,
                 is_sized=unseen.is_sized,
+                is_background=is_background,
             )
         tier = find_tier(body)
         per_model = provider.limits_per_model or bool(endpoints.model_in_path(path))
@@ -164,7 +182,7 @@ class Meter:
             limit,
             hides_cost,
             per_model,
-            is_background=body.get("background") is True,
+            is_background,
         )
 
     async def admit(
@@ -225,11 +243,19 @@ class Meter:
     def _start(self, quote: Quote, permit: Permit, limit: str) -> Call:
         pricing = quote.pricing()  # The permit's token request has just brought it up to date.
         plan = quote.plan
-        if pricing and pricing.cost_budgeted and not pricing.requests_priced:
+        if pricing and pricing.cost_budgeted:
             tool = find_unpriced_tool(plan.tools, pricing) if plan.tools else ""
-            if tool or plan.hides_cost:
+            if (tool or plan.hides_cost) and not pricing.requests_priced:
                 permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
                 raise unpriced_tool(limit, tool) if tool else unmetered_call(limit, plan.model)
+            if tool:
+                self.warn_once(
+                    f"the fee for the {tool} tool is missing from budgets and cost reports"
+                )
+        if quote.is_unmetered:
+            self.warn_once(_UNMETERED)
+        if plan.is_background and pricing and (pricing.cost_budgeted or pricing.balances):
+            self.warn_once(_BACKGROUND)
         call = Call(permit, quote, self._errors, self._on_settled)
         self._sweeper.watch(call)
         return call

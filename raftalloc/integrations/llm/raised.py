@@ -1,7 +1,7 @@
 """Find the response behind an exception from the wrapped client's hooks or transport.
 
-A hook may raise anything, so a hook of ours sees the response first. A transport's response is known
-only from the exception that carries it.
+A hook may raise anything, so hooks of ours see whether the request was sent, and see the response first.
+A transport's response is known only from the exception that carries it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import contextlib
 import sys
 from concurrent.futures import Future
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -20,7 +21,17 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.llm.call import Exchange
 
-_received: Final[ContextVar[tuple[httpx2.Request, list[httpx2.Response]]]] = ContextVar("received")
+
+@dataclass(slots=True)
+class _Attempt:
+    """The progress of a request, as our hooks have seen it."""
+
+    request: httpx2.Request
+    is_sent: bool
+    response: httpx2.Response | None = None
+
+
+_attempt: Final[ContextVar[_Attempt]] = ContextVar("attempt")
 
 
 @contextlib.contextmanager
@@ -28,18 +39,18 @@ def report_raised(
     http: ModuleType, client: Any, request: httpx2.Request, exchange: Exchange
 ) -> Iterator[None]:
     """End the exchange with the response or network error behind any exception from sending a request."""
-    hooks = client.event_hooks["response"]
-    first_hook = _note_response if isinstance(client, http.Client) else _note_async_response
-    if hooks and first_hook not in hooks:
-        client.event_hooks["response"] = [first_hook, *hooks]
-    responses: list[httpx2.Response] = []
-    token = _received.set((request, responses))
+    _add_hooks(client.event_hooks, is_sync=isinstance(client, http.Client))
+    attempt = _Attempt(request, is_sent=not (client.event_hooks["request"] or client.is_closed))
+    token = _attempt.set(attempt)
     # A program may send this request while it handles the failure of an earlier one.
     earlier = sys.exception()
     try:
         yield
     except BaseException as error:
-        cause = responses[0] if responses else _find_cause(http, error, earlier)
+        if attempt.is_sent:
+            cause = attempt.response or _find_cause(http, error, earlier)
+        else:
+            cause = http.LocalProtocolError("the request was stopped before it was sent")
         if isinstance(cause, BaseException):
             exchange.end(cause)
         else:
@@ -52,7 +63,26 @@ def report_raised(
     finally:
         # The garbage collector closes an abandoned coroutine in another context.
         with contextlib.suppress(ValueError):
-            _received.reset(token)
+            _attempt.reset(token)
+
+
+def _add_hooks(hooks: dict[str, list[Any]], *, is_sync: bool) -> None:
+    """Run last among any request hooks, and first among any response hooks."""
+    last = _note_request if is_sync else _note_async_request
+    if hooks["request"] and hooks["request"][-1] is not last:
+        hooks["request"] = [*(each for each in hooks["request"] if each is not last), last]
+    first = _note_response if is_sync else _note_async_response
+    if hooks["response"] and first not in hooks["response"]:
+        hooks["response"] = [first, *hooks["response"]]
+
+
+def _note_request(request: httpx2.Request) -> None:
+    if attempt := _find_attempt(request):
+        attempt.is_sent = True
+
+
+async def _note_async_request(request: httpx2.Request) -> None:
+    _note_request(request)
 
 
 def _note_response(response: httpx2.Response) -> None:
@@ -68,13 +98,15 @@ async def _note_async_response(response: httpx2.Response) -> None:
 
 def _record_if_metered(response: httpx2.Response) -> bool:
     """Record a response and return True, unless the program sent its request past the wrapper."""
-    received = _received.get(None)
-    if received is None:
-        return False
-    request, responses = received
-    if response.request is request:
-        responses.append(response)
-    return response.request is request
+    attempt = _find_attempt(response.request)
+    if attempt:
+        attempt.response = response
+    return attempt is not None
+
+
+def _find_attempt(request: httpx2.Request) -> _Attempt | None:
+    attempt = _attempt.get(None)
+    return attempt if attempt and attempt.request is request else None
 
 
 def _find_cause(

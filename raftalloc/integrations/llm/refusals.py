@@ -30,6 +30,10 @@ NO_RETRY: Final = {"x-should-retry": "false"}
 RETRY_SECONDS_MAX: Final = 60
 """SDKs are told not to retry after a longer delay, which they would ignore or sleep through."""
 
+_ADMITS_OTHERS: Final = (
+    "any such price also admits batches, video, speech, fine-tuning, hosted agents and other "
+    "unlisted tools, whose real cost no budget counts"
+)
 # Other limiters expire, and the next token request has a later sequence number.
 _TEMPORARY_REJECTIONS: Final = ("THROTTLE_FULL", "STALE_DRAW")
 # Outside its legacy mode, botocore retries a 4xx only by these names.
@@ -105,6 +109,8 @@ def describe_error(error: RaftallocError) -> Refusal:
 def unmetered_call(limit: str, model: str) -> Rejected:
     arguments = [f"{limit}:requests=PRICE", *(("--model", model) if model else ())]
     remedy = f"to charge it by the request, run `raftalloc price set {shlex.join(arguments)}`, per million"
+    if not model:
+        remedy += f"; {_ADMITS_OTHERS}"
     message = "a cost budget covers this call, but raftalloc cannot meter the usage of such calls"
     return Rejected("UNMETERED_CALL", message, remedy=remedy)
 
@@ -112,7 +118,10 @@ def unmetered_call(limit: str, model: str) -> Rejected:
 def unpriced_tool(limit: str, tool: str) -> Rejected:
     # A price for the model alone would replace its list prices.
     command = shlex.join(("raftalloc", "price", "set", f"{limit}:requests=PRICE"))
-    remedy = f"remove the tool, or run `{command}` to charge every request, per million; 0 ignores the fee"
+    remedy = (
+        f"remove the tool, or run `{command}` to charge every request, per million; "
+        f"0 ignores the fee; {_ADMITS_OTHERS}"
+    )
     message = f"a cost budget covers this call, but the fee for its {tool} tool has no price"
     return Rejected("UNMETERED_CALL", message, remedy=remedy)
 

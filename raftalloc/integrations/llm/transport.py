@@ -7,6 +7,7 @@ libraries have one API but separate classes, so the classes are taken from the c
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import sys
@@ -21,12 +22,13 @@ from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
 from raftalloc.integrations.llm.endpoints import manages_llm_data
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter, process_history
+from raftalloc.integrations.llm.nesting import Offer, take_offer
 from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.raised import report_raised
 from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from types import ModuleType
 
     import httpx2
@@ -109,6 +111,7 @@ def rate_limited(
         TypeError: `client` is not an httpx or httpx2 client or transport, or `limiter` does not match it.
     """
     http = _find_library(client)
+    wrapped = client
     is_transport = not isinstance(client, http.Client | http.AsyncClient)
     if is_transport:
         client = _client_around(http, client, limiter)
@@ -126,7 +129,7 @@ def rate_limited(
         count_max_tokens=count_max_tokens,
         history=process_history(),
     )
-    parts = (http, client, limiter if is_function else lambda _: limiter, meter)
+    parts = (http, client, wrapped, limiter if is_function else lambda _: limiter, meter)
     if is_sync:
         transport = _derive(_Transport, http.BaseTransport)(*parts)
     else:
@@ -182,6 +185,8 @@ def _derive(implementation: type, base: type) -> Any:
 class _MeteredTransport:
     http: ModuleType
     client: Any
+    wrapped: Any
+    """The caller's client or transport. Unlike a client, a transport can be used again after closing."""
     choose_limiter: Callable[[str], object]
     meter: Meter
     has_warned: bool = False
@@ -218,6 +223,24 @@ class _MeteredTransport:
             raise InvalidRequest("limiter", problem, remedy)
         return limiter
 
+    def _take_over(self, request: httpx2.Request, limit: str) -> Exchange | None:
+        if exchange := take_offer(request, self, limit):
+            self.meter.warn_once(
+                f"calls to {limit} pass through rate_limited() twice, and are billed once; "
+                "remove the outer one"
+            )
+        return exchange
+
+    @contextlib.contextmanager
+    def _sending(self, request: httpx2.Request, limit: str, exchange: Exchange) -> Iterator[Offer]:
+        offer = Offer(self, limit, exchange)
+        with (
+            offer.attached_to(request),
+            exchange.waiting(),
+            report_raised(self.http, self.client, request, exchange),
+        ):
+            yield offer
+
     def _refuse(self, request: httpx2.Request, error: RaftallocError) -> httpx2.Response:
         refusal = describe_error(error)
         if refusal.code == "CIRCUIT_OPEN":  # Fail fast, so that the program can use another model.
@@ -243,17 +266,23 @@ class _Transport(_MeteredTransport):
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
+        limit = ""
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
+                limit = limiter.name
                 principal = principal_key(limiter, plan.model)
-                exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
+                exchange = self._take_over(request, limit)
+                if exchange is None:
+                    exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return self.client.send(request, **_SEND_ONLY)
-        with exchange.waiting(), report_raised(self.http, self.client, request, exchange):
+        with self._sending(request, limit, exchange) as offer:
             response = self.client.send(request, **_SEND_ONLY)
+        if offer.is_taken:
+            return response
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(MeteredBody, self.http.SyncByteStream)(response, exchange)
         if response.is_error:
@@ -261,7 +290,7 @@ class _Transport(_MeteredTransport):
         return self._relay(response, body, exchange)
 
     def close(self) -> None:
-        self.client.close()
+        self.wrapped.close()
 
 
 class _AsyncTransport(_MeteredTransport):
@@ -269,17 +298,23 @@ class _AsyncTransport(_MeteredTransport):
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
+        limit = ""
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
+                limit = limiter.name
                 principal = principal_key(limiter, plan.model)
-                exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
+                exchange = self._take_over(request, limit)
+                if exchange is None:
+                    exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return await self.client.send(request, **_SEND_ONLY)
-        with exchange.waiting(), report_raised(self.http, self.client, request, exchange):
+        with self._sending(request, limit, exchange) as offer:
             response = await self.client.send(request, **_SEND_ONLY)
+        if offer.is_taken:
+            return response
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(AsyncMeteredBody, self.http.AsyncByteStream)(response, exchange)
         if response.is_error:
@@ -287,7 +322,7 @@ class _AsyncTransport(_MeteredTransport):
         return self._relay(response, body, exchange)
 
     async def aclose(self) -> None:
-        await self.client.aclose()
+        await self.wrapped.aclose()
 
 
 def _form_fields(request: httpx2.Request) -> JsonObject:

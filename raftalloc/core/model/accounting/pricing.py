@@ -20,6 +20,7 @@ from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES, PricesS
 from raftalloc.core.model.quantities import GPU, base_kind, unit_scale
 from raftalloc.core.model.quotas.periods import TOKENS
 from raftalloc.core.model.resources.gpu_models import covers
+from raftalloc.core.model.throttling.throttle import REQUESTS
 
 CLASS_ATTRIBUTE: Final = "class"
 COMMON_SCALE: Final = 128_000
@@ -153,6 +154,13 @@ class PriceTable:
 
     def has_provider(self, provider: str) -> bool:
         return provider in self._listed
+
+    def prices_tokens(self, provider: str, model: str) -> bool:
+        """Return whether a model's tokens have a price. Without a model, any of the provider's counts."""
+        tables = (
+            [self.of_model(provider, model)] if model else self._listed.get(provider, {}).values()
+        )
+        return any(dimension != REQUESTS for table in tables for dimension in table)
 
     def source(self, provider: str, model: str) -> str:
         """Return the origin of a model's imported prices, or "" if one that the operator set applies."""

@@ -1,0 +1,153 @@
+"""A call is billed once, and only if it was sent."""
+
+import asyncio
+import contextlib
+
+import httpx
+import pytest
+
+from raftalloc import RateLimiter, SyncRateLimiter
+from raftalloc.integrations.llm import rate_limited
+from tests.integrations.llm.support import (
+    NO_ROOTS,
+    PROMPT,
+    expect_cost,
+    recording,
+    resolve,
+    settled,
+)
+
+pytestmark = pytest.mark.slow
+URL = "http://provider.test/v1/chat/completions"
+REPLY = {"usage": {"prompt_tokens": 3, "completion_tokens": 5}}
+BILLED, FREE = (3, 5), (0, 0)
+each_kind = pytest.mark.parametrize("kind", [RateLimiter, SyncRateLimiter])
+
+
+class Retrying(httpx.BaseTransport):
+    """Sends a copy of the request until it succeeds."""
+
+    def __init__(self, inner):
+        self._inner = inner
+
+    def handle_request(self, request):
+        while True:
+            parts = {name: getattr(request, name) for name in ("headers", "content", "extensions")}
+            response = self._inner.handle_request(httpx.Request("POST", request.url, **parts))
+            if response.is_success:
+                return response
+            response.close()
+
+
+def named(kind, name="llm"):
+    limiter = recording(kind)
+    limiter.name = name
+    return limiter
+
+
+def answering(*statuses):
+    remaining = list(statuses)
+    return httpx.MockTransport(
+        lambda _: (
+            httpx.Response(remaining.pop(), json={})
+            if remaining
+            else httpx.Response(200, json=REPLY)
+        )
+    )
+
+
+def client_of(kind, **options):
+    return (httpx.Client if kind is SyncRateLimiter else httpx.AsyncClient)(**options)
+
+
+def post(client):
+    return asyncio.run(resolve(client.post(URL, json=PROMPT)))
+
+
+def bills(limiter):
+    return settled(limiter, ("input", "output"))
+
+
+@each_kind
+def test_two_wrappers_bill_once_and_warn_once(kind, caplog):
+    limiter = named(kind)
+    client = rate_limited(client_of(kind, transport=rate_limited(answering(), limiter)), limiter)
+    for _ in range(2):
+        assert post(client).json() == REPLY
+    assert bills(limiter) == [BILLED] * 2
+    assert caplog.text.count("twice") == 1
+
+
+def test_two_wrappers_share_one_concurrency_slot(team, provider):
+    team.set_limit(concurrency=1)
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    inner = rate_limited(httpx.Client(verify=NO_ROOTS, timeout=30), limiter)
+    with rate_limited(inner, limiter) as client:
+        client.post(f"{provider.url}/v1/chat/completions", json=PROMPT).raise_for_status()
+    expect_cost(team, provider.bill())
+
+
+def test_each_retry_between_two_wrappers_takes_a_permit():
+    limiter = named(SyncRateLimiter)
+    transport = Retrying(rate_limited(answering(500, 500), limiter))
+    post(rate_limited(httpx.Client(transport=transport), limiter))
+    assert limiter.acquire.call_count == 3
+    assert bills(limiter) == [FREE, FREE, BILLED]
+
+
+@each_kind
+def test_two_different_limits_both_apply(kind):
+    inner, outer = named(kind, "inner"), named(kind, "outer")
+    post(rate_limited(client_of(kind, transport=rate_limited(answering(), inner)), outer))
+    assert bills(inner) == [BILLED]
+    assert bills(outer) == [BILLED]
+
+
+def test_second_call_from_a_hook_is_billed():
+    limiter = named(SyncRateLimiter)
+    moderator = rate_limited(httpx.Client(transport=answering()), limiter)
+    hooks = {"request": [lambda _: moderator.post(URL, json=PROMPT)]}
+    client = rate_limited(httpx.Client(transport=answering(), event_hooks=hooks), limiter)
+    client.post(URL, json=PROMPT)
+    assert bills(limiter) == [BILLED] * 2
+
+
+def test_wrapped_transport_serves_several_clients_in_turn(team, provider):
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    transport = rate_limited(httpx.HTTPTransport(verify=NO_ROOTS), limiter)
+    for _ in range(3):
+        with httpx.Client(transport=transport) as client:
+            client.post(f"{provider.url}/v1/chat/completions", json=PROMPT).raise_for_status()
+    expect_cost(team, provider.bill())
+
+
+@each_kind
+def test_request_that_a_hook_stops_is_not_billed(kind):
+    def refuse(_request):
+        raise PermissionError
+
+    limiter = named(kind)
+    inner = client_of(kind, transport=answering(), event_hooks={"request": [refuse]})
+    with pytest.raises(PermissionError):
+        post(rate_limited(inner, limiter))
+    assert bills(limiter) == [FREE]
+
+
+def test_request_that_passes_its_hooks_and_times_out_is_billed():
+    def time_out(_request):
+        raise httpx.ReadTimeout("slow")
+
+    limiter = named(SyncRateLimiter)
+    inner = httpx.Client(transport=httpx.MockTransport(time_out), event_hooks={"request": [id]})
+    with contextlib.suppress(httpx.ReadTimeout):
+        post(rate_limited(inner, limiter))
+    assert bills(limiter) != [FREE]
+
+
+def test_request_through_a_closed_client_is_not_billed():
+    limiter = named(SyncRateLimiter)
+    with httpx.Client(transport=answering()) as inner:
+        client = rate_limited(inner, limiter)
+    with pytest.raises(RuntimeError, match="closed"):
+        post(client)
+    assert bills(limiter) == [FREE]
