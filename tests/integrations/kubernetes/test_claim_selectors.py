@@ -128,6 +128,23 @@ def test_product_is_found_under_the_device_plugins_spelling(site, gpus):
 
 
 @on_a_cluster
+@pytest.mark.heavy
+def test_autoscaler_can_add_the_first_node_of_a_model(site, gpus):
+    gpus.add_node("L4")
+    site.system.kill_controller()
+    site.system.start("--headroom", "gpu=1")
+    try:
+        site.add_pod("train", **gpus.add_template("h100", request(model="H100")))
+        eventually(lambda: not site.is_gated("train"))
+        gpus.add_node("H100")
+        site.await_agreement(1)
+        assert gpus.used_models() == ["H100"]
+    finally:
+        site.system.kill_controller()
+        site.system.start()
+
+
+@on_a_cluster
 def test_enormous_count_is_reported(site, gpus):
     gpus.add_node("A100")
     for name, model in {"any": "", "named": "A100"}.items():

@@ -18,7 +18,6 @@ from raftalloc.integrations.kubernetes.model.devices import (
     project_slice,
     read_variant,
 )
-from raftalloc.integrations.kubernetes.model.node_filter import tolerates
 from raftalloc.integrations.kubernetes.model.nodes import with_cards
 
 if TYPE_CHECKING:
@@ -136,10 +135,16 @@ class Devices:
         return [seen[each] for each in devices if each in seen and not self._find_offered(each)]
 
     def find_models(self, variant: str, usable: NodeFilter) -> set[str]:
-        """Return the models under which a `Card.variant` is registered."""
-        models = {card.model for card in self._find_supply(usable).cards if card.variant == variant}
-        # Selectors are case-sensitive, so a mistyped name must not match a model. Quotas still cover this one.
-        return models or {f"{read_variant(variant)[1]} (not published)"}
+        """Return the models under which a `Card.variant` is registered, or will be."""
+        cards = self._find_supply(usable).cards
+        if models := {card.model for card in cards if card.variant == variant}:
+            return models
+        # An autoscaler may add a node for it, whose device plugin would spell spaces as hyphens.
+        attribute, value = read_variant(variant)
+        expected = {variant} if attribute == "profile" else {value, value.replace(" ", "-")}
+        # raftalloc ignores case and selectors do not, so a mistyped name must not match a model.
+        is_mistyped = {name.lower() for name in expected} & {card.model.lower() for card in cards}
+        return {f"{value} (not published)"} if is_mistyped else expected
 
     def _find_offered(self, device: DeviceId) -> Card | None:
         for part in self._pool(device.driver, device.pool):
@@ -184,8 +189,7 @@ class Devices:
                 node
                 for node in filter(None, map(self._nodes.items.get, self._by_node))
                 # A cordoned node counts, because it may return before the pod is bound.
-                if usable.selector.matches(node.labels)
-                and tolerates(usable.tolerations, node.taints)
+                if usable.matches(node.labels, node.taints)
             ]
             names = ("", *(node.name for node in nodes))  # Any node may reach a slice without one.
             parts = (part for name in names for part in self._by_node.get(name, {}).values())
@@ -202,6 +206,7 @@ def _charge_if_named(
     named = find_named_card(device_class, request.equalities)
     if not (named and request.number) or request.tolerates_taints:
         return None
+    # An irregular device of an unknown product may match. So may any MIG device that is made on demand.
     for driver, product in supply.irregular:
         if driver == named.driver and (not named.product or product in ("", named.product)):
             return None

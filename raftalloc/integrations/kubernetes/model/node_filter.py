@@ -165,6 +165,9 @@ class NodeFilter(NamedTuple):
     selector: NodeSelector
     tolerations: tuple[Toleration, ...]
 
+    def matches(self, labels: Mapping[str, str], taints: Iterable[Taint]) -> bool:
+        return self.selector.matches(labels) and tolerates(self.tolerations, taints)
+
 
 def tolerates(tolerations: Collection[Toleration], taints: Iterable[Taint]) -> bool:
     hard = (taint for taint in taints if taint.effect != SOFT_EFFECT)

@@ -120,16 +120,14 @@ def find_unadvertised_resource(pods: Sequence[Pod], nodes: Collection[Node]) -> 
 
 def find_unpublished_gpu(pods: Sequence[Pod], nodes: Collection[Node]) -> str:
     """Describe the first product or MIG profile that the pods' claims name and their nodes lack, or return ""."""
-    for variant, selector in dict.fromkeys(
-        (pod.charge.variant, requirements(pod).selector) for pod in pods
-    ):
-        selected = [node for node in nodes if variant and selector.matches(node.labels)]
+    for variant, usable in dict.fromkeys((pod.charge.variant, pod.claim_nodes) for pod in pods):
+        selected = [node for node in nodes if variant and usable.matches(node.labels, node.taints)]
         published = {card.variant for node in selected for card in node.cards} - {""}
         if variant and variant not in published:
             name, value = read_variant(variant)
             others = sorted(text for key, text in map(read_variant, published) if key == name)
             found = f"; its values are {', '.join(others[:_VALUES_MAX])}" if others else ""
-            return f"no node that the pod selects has a GPU with {name} == '{value}'{found}"
+            return f"no node that the pod may use has a GPU with {name} == '{value}'{found}"
     return ""
 
 
