@@ -46,7 +46,7 @@ def random_change(harness, rng, *, repeats):
     rates = [rate(rng.choice(amounts), period, dimension=name) for name, period in sorted(keys)]
     settings = {}
     if rng.random() < 0.3:
-        settings = {"fallback_percent": 20, "fallback_clients": 2}
+        settings = {"fallback_percent": rng.choice([7, 20]), "fallback_clients": 2}
     elif rng.random() < 0.3:
         rates.insert(0, rate(rng.randint(1, 3), dimension=SLOTS))
     for _ in range(repeats):

@@ -94,7 +94,9 @@ async def _call_in_turn(context: Context, client: Client, agents: Iterator[int])
 
 
 async def set_limit(client: Client, rate: str) -> None:
-    limit = build_set_rate_limit_request(_PROVIDER, requests=rate, each_agent=True)
+    limit = build_set_rate_limit_request(
+        _PROVIDER, requests=rate, tokens="50000000/day", each_agent=True
+    )
     await client.throttle.set_limit(limit)
 
 

@@ -23,27 +23,32 @@ class BucketColumns:
 
     Attributes:
         ranks: `ABSENT`, `ACTIVE`, or a number that orders a copy's retired buckets from the oldest.
+        scale: The value in `levels` that equals one token.
     """
 
     def __init__(self, dimension: str, period_ms: int, capacity: int) -> None:
         self.dimension = dimension
         self.period_ms = period_ms
-        self.scale = period_ms * MILLI
+        self.scale = period_ms
+        # Only a fallback share gives rates finer than this. Without one, far larger limits fit into int64.
+        self._unit = MILLI
         self.ranks, self.rates, self.bursts, self.levels = (
             np.zeros(capacity, np.int64) for _ in range(4)
         )
 
     def get(self, row: int) -> Bucket:
-        rate, burst, level = self.rates.item(row), self.bursts.item(row), self.levels.item(row)
-        return Bucket(self.dimension, self.period_ms, rate, burst, level)
+        rate, level = self.rates.item(row) * self._unit, self.levels.item(row) * self._unit
+        return Bucket(self.dimension, self.period_ms, rate, self.bursts.item(row), level)
 
     def put(self, row: int, bucket: Bucket, rank: int) -> None:
-        if abs(bucket.level) >= _LEVEL_MAX:
+        self._fit_unit(bucket)
+        level = bucket.level // self._unit
+        if abs(level) >= _LEVEL_MAX:
             self.levels = self.levels.astype(object, copy=False)
         self.ranks[row] = rank
-        self.rates[row] = bucket.rate
+        self.rates[row] = bucket.rate // self._unit
         self.bursts[row] = bucket.burst
-        self.levels[row] = bucket.level
+        self.levels[row] = level
 
     def move(self, source: int, target: int) -> None:
         self.put(target, self.get(source), self.ranks.item(source))
@@ -76,22 +81,31 @@ class BucketColumns:
     def retire(self, held: Column, rank: int) -> None:
         """Retire the active buckets, and charge them for their holds."""
         is_active = self.ranks == ACTIVE
-        debt_max = _multiply(np.maximum(self.bursts, self.rates // MILLI), self.scale)
+        amounts = self.rates * self._unit // MILLI
+        debt_max = _multiply(np.maximum(self.bursts, amounts), self.scale)
         lowest = np.minimum(self.levels, -debt_max)
         self._set_levels(np.maximum(self.levels - _multiply(held * is_active, self.scale), lowest))
         self.ranks[is_active] = rank
 
     def activate(self, new: Bucket, replaced: list[BucketColumns]) -> None:
         """Give every copy the bucket `new`. One that lacks it takes the lowest balance in `replaced`."""
+        self._fit_unit(new)
         tokens = np.full(len(self.ranks), new.burst)
         for other in replaced:
             lower = np.minimum(tokens, other.levels // other.scale)
             tokens = np.where(other.ranks == ABSENT, tokens, lower)
-        self.rates[:] = new.rate
+        self.rates[:] = new.rate // self._unit
         self.bursts[:] = new.burst
         kept = np.minimum(self.levels, _multiply(self.bursts, self.scale))
         self._set_levels(np.where(self.ranks == ABSENT, _multiply(tokens, self.scale), kept))
         self.ranks[:] = ACTIVE
+
+    def _fit_unit(self, bucket: Bucket) -> None:
+        if bucket.rate % self._unit or bucket.level % self._unit:
+            self._set_levels(_multiply(self.levels, self._unit))
+            self.rates *= self._unit
+            self.scale *= self._unit
+            self._unit = 1
 
     def _is_full(self) -> Mask:
         is_full: Mask = self.levels >= _multiply(self.bursts, self.scale)
