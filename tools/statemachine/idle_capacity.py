@@ -35,8 +35,9 @@ def check_idle_capacity(state: State, applied: Sequence[Event]) -> None:
 
 def _follows_known_end(state: State, plan: PlannedStart) -> bool:
     """Return whether a certain start comes after an end that may free its quota."""
-    if state.rules.quota_waits_yield_to_priority and not plan.event.awaits_quota:
-        return False  # It would keep the capacity from higher priorities too.
+    if state.rules.quota_waits_yield_to_priority:
+        # An unmarked plan would keep the capacity from higher priorities too.
+        return plan.event.awaits_quota and _has_end_by(state, plan.last_start_ms)
     # Without backfill, the plan of a certain start is a hold too.
     is_hoped_for = plan.kind.expires and state.queue.settings.backfill != NO_BACKFILL
     if is_hoped_for or not state.rules.certain_starts_keep_capacity:

@@ -215,7 +215,7 @@ class Promised:
         is_near: Whether the start is so near that only the agents which it awaits may use `spare_kinds`.
         standby_nodes: Further nodes on which a hold keeps as much as on its first, since other work refills its own.
         standby_since_ms: When each of those was added.
-        awaits_quota: Whether the request waits only for a quota, so that higher priorities may use the capacity.
+        awaits_quota: Whether the request must still wait for quota, so that higher priorities may use the capacity.
             Set from rules version 11.
     """
 

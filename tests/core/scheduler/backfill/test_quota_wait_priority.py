@@ -44,6 +44,36 @@ def test_higher_priority_uses_the_idle_cards(setup, rules, status):
 
 
 @BACKFILLS
+@pytest.mark.parametrize("duration_ms", [0, HOUR, 60 * DAY])
+def test_higher_priorities_use_all_idle_cards_one_after_another(setup, duration_ms):
+    harness = overdue_waiter(*setup)
+    for priority in (MEDIUM, CRITICAL, HIGH, CRITICAL, CRITICAL, MEDIUM, CRITICAL):
+        assert harness.submit(card(priority=priority, duration_ms=duration_ms)).status == GRANTED
+        harness.advance(MINUTE)
+
+
+def test_plan_still_stops_lower_priorities_after_urgent_work_has_passed_it():
+    harness = overdue_waiter(priority=HIGH)
+    harness.submit(card(priority=CRITICAL, duration_ms=60 * DAY))
+    assert harness.submit(card(priority=LOW)).status == REJECTED
+
+
+def test_batch_of_urgent_requests_uses_the_idle_cards():
+    harness = overdue_waiter(node("cores", cpu=999))
+    harness.submit(allocate("acme", cpu=1), allocate("bolt", cpu=1))
+    others = [allocate("bolt", cpu=1, priority=CRITICAL)] * 64
+    harness.submit(*others, *[card(priority=CRITICAL)] * 7)
+    assert {each.status for each in harness.result.outcomes} == {GRANTED}
+
+
+def test_queued_urgent_requests_take_freed_cards():
+    harness = overdue_waiter(*[card("crux", duration_ms=DAY)] * 7)
+    harness.submit(*(card(f"team{each}", priority=CRITICAL, wait_ms=DAY) for each in range(20)))
+    harness.release(*range(1, 8))
+    assert len(harness.state.queue.requests) == 1 + 20 - 7
+
+
+@BACKFILLS
 @pytest.mark.parametrize(("owner", "other"), [(LOW, LOW), (HIGH, LOW), (CRITICAL, CRITICAL)])
 def test_same_or_lower_priority_leaves_the_idle_cards(setup, owner, other):
     assert overdue_waiter(*setup, priority=owner).submit(card(priority=other)).status == REJECTED
@@ -75,14 +105,12 @@ def test_plan_stops_yielding_once_only_capacity_is_missing():
 
 
 @BACKFILLS
-@pytest.mark.parametrize("delay_ms", [0, MINUTE])
-@pytest.mark.parametrize("duration_ms", [0, 9 * DAY])
-def test_urgent_waiter_starts_once_the_plan_ahead_awaits_only_quota(setup, delay_ms, duration_ms):
-    harness = overdue_waiter(*setup, card("crux", duration_ms=duration_ms))
+def test_urgent_waiter_starts_once_the_plan_ahead_awaits_quota(setup):
+    harness = overdue_waiter(*setup)
+    harness.submit(quota("acme", gpu=9 * UNIT))
     urgent = harness.submit(card(priority=CRITICAL, wait_ms=DAY))
     assert urgent.status == QUEUED
-    harness.advance(delay_ms)
-    harness.release(1)
+    harness.submit(quota("acme", gpu=8 * UNIT))
     harness.advance(1)
     assert has_started(harness, urgent.subject)
 
@@ -97,9 +125,9 @@ def test_plan_is_not_made_again_for_each_grant(setup):
 
 
 def probe_idle_units(seed, rules):
-    """Queue requests of teams at their limits, and try to take an idle unit at each priority.
+    """Queue requests of teams at their limits, and try to take the idle units at each priority.
 
-    Returns the priorities of the waiting requests, and those that were refused the unit.
+    Returns the priorities of the waiting requests, and those that were refused some.
     """
     draw = random.Random(seed)
     kind = draw.choice(["gpu", "gpu", "memory", "db_connections"])
@@ -128,10 +156,11 @@ def probe_idle_units(seed, rules):
     )  # The next review makes a request overdue once it has been overtaken.
     refused = []
     for priority in (LOW, MEDIUM, HIGH, CRITICAL):
-        outcome = harness.submit(allocate("bolt", priority=priority, **{kind: 6 * UNIT}))
-        if outcome.status == GRANTED:
-            harness.release(outcome.subject)
-        else:
+        probe = allocate("bolt", priority=priority, **{kind: 2 * UNIT})
+        outcomes = [harness.submit(probe) for _ in range(3 * len(teams))]
+        if granted := [each.subject for each in outcomes if each.status == GRANTED]:
+            harness.release(*granted)
+        if len(granted) < len(outcomes):
             refused.append(priority)
     return [priority for _, _, priority in waiting], refused
 
