@@ -115,8 +115,7 @@ class KeepAlive:
                 try:
                     response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
                 except RaftallocError as error:
-                    if not _is_transient(error):
-                        _log.warning("allocation %d is lost: %s", allocation.id, error)
+                    if not is_transient(error):
                         on_loss(error, expires_at)
                         return
                     _log.warning(
@@ -131,7 +130,7 @@ class KeepAlive:
             expiry.cancel()
 
 
-def _is_transient(error: RaftallocError) -> bool:
+def is_transient(error: RaftallocError) -> bool:
     """Return whether an error says nothing about the lease. Losing a session does not end it."""
     is_session_lost = isinstance(error, Rejected) and error.code == KEY_EXPIRED
     return is_session_lost or isinstance(error, Unavailable | OutcomeUnknown)

@@ -114,6 +114,7 @@ class AllocationMonitor:
     async def close(self) -> None:
         for tracker in self._ids:
             tracker.on_change = None
+            tracker.known_end.stop()
         self._ids = {}
         self._trackers = {}
         self._fail_waiters(closed_error())

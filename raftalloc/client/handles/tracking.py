@@ -16,10 +16,13 @@ import logging
 import math
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
+from raftalloc.client.handles.keepalive import is_transient
+from raftalloc.client.handles.known_end import KnownEnd
 from raftalloc.client.handles.replacements import look_up, release_replacements
 from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
@@ -108,11 +111,13 @@ class AllocationTracker:
         """A replacement's lease lasts at least a TTL from this loop time."""
         self.renews_from = -math.inf
         """No renewal is sent before this loop time, even for a replacement."""
+        self.known_end = KnownEnd(self._ask_about_end, self._on_end_warning)
+        self._end_warning: RaftallocError | None = None
 
     @property
     def unconfirmed(self) -> RaftallocError | None:
-        """Set while the lease has not been confirmed for a TTL, or has ended but may have a replacement."""
-        return self._warnings.get(self.message.id)
+        """Set while the lease is unconfirmed after a TTL or a known end, or has ended but may have a replacement."""
+        return self._warnings.get(self.message.id) or self._end_warning
 
     @property
     def message(self) -> types_pb2.Allocation:
@@ -121,6 +126,8 @@ class AllocationTracker:
     @message.setter
     def message(self, message: types_pb2.Allocation) -> None:
         self._message = message
+        if self.is_held:
+            self.known_end.watch(message)
         self._report_change()
 
     @property
@@ -153,8 +160,14 @@ class AllocationTracker:
 
     def start_renewing(self, leased_at: float | None = None) -> None:
         """Pass the loop time at which the lease began, if that was before now."""
+        leased_at = loop_time() if leased_at is None else leased_at
+        if self.message.lease_ttl_ms:
+            self.known_end.start(self.message, leased_at, self.renews_from)
+        self._renew_current(leased_at)
+
+    def _renew_current(self, leased_at: float) -> None:
         allocation_id = self.message.id
-        self._replacement_leased_at = loop_time() if leased_at is None else leased_at
+        self._replacement_leased_at = leased_at
         self._keep_alive.start(
             self.message,
             on_renewal=self._on_renewal,
@@ -235,6 +248,7 @@ class AllocationTracker:
     def stop(self) -> None:
         """Stop renewing and following the allocation, before its release."""
         self._release_requested = True
+        self.known_end.stop()
         self._report_change()
         for task in self._tasks:
             task.cancel()
@@ -286,7 +300,7 @@ class AllocationTracker:
         self.message = allocation
         self.previous = None if has_ended else old
         self._warnings = {key: each for key, each in self._warnings.items() if key == old.id}
-        self.start_renewing(self._replacement_leased_at)
+        self._renew_current(self._replacement_leased_at)
         _log.info(
             "allocation %d was replaced by %d on node %s", old.id, allocation.id, allocation.node_id
         )
@@ -298,6 +312,7 @@ class AllocationTracker:
         """Stop renewing and report that the allocation ended without a replacement."""
         self._keep_alive.stop(self.message.id)
         self._has_ended = True
+        self.known_end.stop()
         self._report_change()
         self._on_loss(_loss_error(ended, fallback))
 
@@ -311,7 +326,35 @@ class AllocationTracker:
         covers_replacement = not message.replacement_id or message.migrate_ms
         if message.id == self.message.id and covers_replacement:
             self._replacement_leased_at = sent_at
+        if message.id == self.message.id and message.expires_ms != self.message.expires_ms:
+            self.known_end.record_lease(message, sent_at)
         self.update(message)
+
+    async def _ask_about_end(self) -> None:
+        """Learn whether the allocation still exists. Unlike a read, a renewal is open to every holder."""
+        message = self.message
+        for failures in count():
+            try:
+                response = await self._client.allocator.renew(build_renew_request(message))
+            except RaftallocError as error:
+                if not is_transient(error):
+                    await self._confirm_loss(message.id, error)
+                    return
+                await long_poll_backoff(failures)
+            else:
+                self.update(response.allocation)
+                return
+
+    def _on_end_warning(self) -> None:
+        self._end_warning = None
+        if self.known_end.is_unconfirmed:
+            self._end_warning = Rejected(
+                LEASE_UNCONFIRMED,
+                f"allocation {self.message.id} has reached its end, and the cluster does not answer",
+                remedy="stop using the resources",
+            )
+            _log.warning("%s", self._end_warning)
+        self._on_update()
 
     def _on_unconfirmed(self, allocation_id: int) -> None:
         if allocation_id in self._warnings:

@@ -120,10 +120,10 @@ def run_cell(tmp_path, monkeypatch):
     kernel.start_kernel()
     client = kernel.client()
 
-    def run(cell):
+    def run(cell, raises=None):
         messages = []
         reply = client.execute_interactive(cell, output_hook=messages.append)["content"]
-        assert reply["status"] == "ok", reply
+        assert reply.get("ename") == raises, reply
         return "".join(each["content"].get("text", "") for each in messages)
 
     try:
@@ -147,3 +147,16 @@ def test_notebook_recipe_takes_one_card_where_a_plain_cell_warns(run_cell):
     for creation in ("SyncResourceManager()", "await ResourceManager()", "SyncResourceManager()"):
         shown = run_cell(f"gpu = {creation}.acquire(gpu=1, agent_id='a', local=True, wait=True)")
         assert "handle was dropped" in shown
+
+
+@pytest.mark.heavy
+def test_notebook_recipe_raises_once_its_card_is_taken(run_cell):
+    with SyncResourceManager() as manager:
+        host = {"hostname": os.uname().nodename}
+        manager.register_node("box", {"cpu": 1}, devices=["A100"], attributes=host)
+        manager.set_queue(preemption="lower_priority", grace="1s", min_run=0)
+    rival = "SyncResourceManager().acquire(gpu=1, agent_id='job', priority='high', wait=True)"
+    # The kernel shows a thread's output under the cell that started the thread.
+    shown = run_cell(f"{RECIPE}\nimport time\nrival = {rival}\nwhile not gpu.lost: time.sleep(0.1)")
+    assert shown.count("PREEMPTED") == 1
+    run_cell(RECIPE, raises="Rejected")
