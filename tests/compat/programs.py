@@ -104,7 +104,6 @@ def resume_late(manager):
 
 def hold_short_lease(manager):
     """Hold a grant from creating the file `holding` until the file `done` exists."""
-    time.sleep(5)  # As in an agent that has been connected for a while.
     with manager.acquire(**CORE, lease_ttl=10) as allocation:
         Path("holding").touch()
         while not Path("done").exists():

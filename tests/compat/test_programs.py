@@ -217,9 +217,12 @@ class Outage:
 async def hang_after_restart(cluster, outage):
     """All replicas go away. One returns, accepts connections for a while and hangs. Then the others return."""
     first, *others = cluster.replica_ids
-    await asyncio.sleep(3)  # The first renewal is almost due.
+    await asyncio.sleep(2.5)  # The first renewal is almost due.
     await outage.begin()
-    await asyncio.sleep(4)
+    await asyncio.sleep(2.5)
+    # As after a restart, it must know no leader, or it would leave a renewal in another's socket.
+    cluster.signal(first, signal.SIGCONT)
+    await asyncio.sleep(1.5)
     await outage.end(first)
     await asyncio.sleep(2.5)
     cluster.signal(first, signal.SIGSTOP)
