@@ -24,6 +24,7 @@ from raftalloc.cli.output import Exit
 from tools.simulation.aliases import FAULT_ALIASES, MUTANT_ALIASES
 from tools.simulation.faults import kinds
 from tools.simulation.mutants.registry import MUTANTS, apply_mutant
+from tools.simulation.real_clients.mutants import MUTANTS as CLIENT_MUTANTS
 from tools.simulation.schedules.registry import first_failing_schedule
 from tools.simulation.seed import prepare_worker, run_without_gc, simulate, simulate_real_clients
 from tools.simulation.verdict import Verdict
@@ -119,8 +120,9 @@ def _verdicts(
     simulate_replicas = functools.partial(
         simulate, allowed=allowed, mutant=mutant, fault_seconds=arguments.seconds
     )
+    simulate_clients = functools.partial(simulate_real_clients, mutant=mutant)
     run = functools.partial(
-        run_without_gc, simulate_real_clients if arguments.real_clients else simulate_replicas
+        run_without_gc, simulate_clients if arguments.real_clients else simulate_replicas
     )
     seeds = _seeds(arguments, started)
     if arguments.jobs == 1:
@@ -215,7 +217,7 @@ def _table(arguments: argparse.Namespace) -> int:
 
 
 def _default_faults(mutant: str) -> tuple[str, ...]:
-    return MUTANTS[mutant].faults if mutant else kinds.ALL
+    return MUTANTS[mutant].faults if mutant in MUTANTS else kinds.ALL
 
 
 def _selected_faults(arguments: argparse.Namespace, mutant: str) -> list[str]:
@@ -251,7 +253,7 @@ def _parse() -> argparse.Namespace:
         "--mutant",
         default="",
         type=lambda name: MUTANT_ALIASES.get(name, name),
-        choices=["", *MUTANTS],
+        choices=["", *MUTANTS, *CLIENT_MUTANTS],
         help="remove one safeguard",
     )
     parser.add_argument(
@@ -268,8 +270,12 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--verbose", "-v", action="store_true", help="print a line per seed")
     arguments = parser.parse_args()
     chooses_faults = arguments.faults or arguments.seconds != FAULT_SECONDS
-    if arguments.real_clients and (chooses_faults or arguments.mutant or arguments.table):
-        parser.error("--real-clients takes none of --faults, --seconds, --mutant and --table")
+    if arguments.real_clients and (chooses_faults or arguments.table):
+        parser.error("--real-clients takes none of --faults, --seconds and --table")
+    if arguments.mutant and arguments.real_clients != (arguments.mutant in CLIENT_MUTANTS):
+        parser.error(
+            f"the mutants of --real-clients, and of no other run, are: {', '.join(CLIENT_MUTANTS)}"
+        )
     return arguments
 
 

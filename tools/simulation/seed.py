@@ -17,6 +17,7 @@ from raftalloc.service import series
 from tools.simulation import clock as clocks
 from tools.simulation.faults import kinds
 from tools.simulation.mutants.registry import apply_mutant
+from tools.simulation.real_clients.mutants import MUTANTS as CLIENT_MUTANTS
 from tools.simulation.real_clients.world import ClientWorld
 from tools.simulation.verdict import Verdict
 from tools.simulation.world import FAULT_SECONDS, World
@@ -48,10 +49,13 @@ def simulate(
         return World(seed, allowed, fault_seconds).run()
 
 
-def simulate_real_clients(seed: int) -> Verdict:
-    """Run one seed of the Python client under faults."""
-    with simulating():
-        return ClientWorld(seed).run()
+def simulate_real_clients(seed: int, mutant: str = "") -> Verdict:
+    """Run one seed of the Python client under faults. With a mutant, only its oracle counts."""
+    if not mutant:
+        with simulating():
+            return ClientWorld(seed).run()
+    with simulating(), CLIENT_MUTANTS[mutant].plant():
+        return ClientWorld(seed, CLIENT_MUTANTS[mutant].oracle).run()
 
 
 @contextmanager

@@ -23,6 +23,11 @@ class Periods:
     def add(self, start: float, seconds: float) -> None:
         self._intervals.append((start, start + seconds))
 
+    def overlaps(self, start: float, end: float) -> bool:
+        return any(
+            first < last and first <= end and start < last for first, last in self._intervals
+        )
+
     def seconds_within(self, start: float, end: float) -> float:
         return sum(max(min(end, last) - max(start, first), 0) for first, last in self._intervals)
 
@@ -32,7 +37,15 @@ class ClientProcess:
     name: str
     principal: str
     loop: ProcessLoop
+    has_token: bool = False
+    """Whether it lacks a certificate, and so relies on followers to forward its calls."""
+    clock_error: float = 0.0
+    """The seconds by which its wall clock is ahead."""
     is_dead: bool = False
+    is_closed: bool = False
+    """Whether its program has begun to close its manager."""
+    slow_until: float = 0.0
+    """Until then, its replies are late, but arrive before their calls time out."""
     cut_off_until: float = 0.0
     """Until then, the network holds its messages."""
     lossy_until: float = 0.0

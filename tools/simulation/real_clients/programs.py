@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from raftalloc import ResourceManager
     from raftalloc.client.handles.allocation import Allocation
+    from tools.simulation.real_clients.operator import Operator
     from tools.simulation.real_clients.oracles.combined import Oracles
     from tools.simulation.real_clients.process import ClientProcess
     from tools.simulation.rng import RandomSource
@@ -73,6 +74,7 @@ class Program:
         manager: ResourceManager,
         rng: RandomSource,
         oracles: Oracles,
+        operator: Operator,
         lease_seconds: float,
         record: Callable[[str, str], None],
     ) -> None:
@@ -80,6 +82,7 @@ class Program:
         self._manager = manager
         self._rng = rng
         self._oracles = oracles
+        self._operator = operator
         self._facts = oracles.facts
         self._lease_seconds = lease_seconds
         self._record = record
@@ -151,7 +154,7 @@ class Program:
                 self._record("closes", str(call))
                 call.ended_at = self._facts.now
                 is_queued = call.handle is None and self._is_queued(call)
-                call.keeps_grant = not (is_queued or call.is_acquire and call.handle is not None)
+                call.keeps_grant = not (is_queued or (call.is_acquire and call.handle is not None))
         await self._manager.close()
 
     def _open_call(self, step: Step, *, is_in_batch: bool) -> Call:
@@ -294,6 +297,9 @@ class Program:
                 return
             with suppress(Rejected, *_OUTAGE):
                 await self._act(call, handle)
+        if self._rng.happens(0.3):
+            self._operator.race_with(self._rng.choice(handle.members).id)
+            await asyncio.sleep(self._rng.uniform(0, 0.01))
 
     async def _act(self, call: Call, handle: Allocation) -> None:
         action = self._rng.choice(("finish_move", "finish_move", "resize", "extend", "", ""))

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 CALLING_PROCESS: contextvars.ContextVar[ClientProcess] = contextvars.ContextVar("CALLING_PROCESS")
 LATENCY_SECONDS = (0.0002, 0.003)
+SLOW_SECONDS = (0.5, 3.0)
+FORWARDING_CHECK_SECONDS = 0.1
 LATE_SECONDS_MAX = 20.0
 NOTICE_SECONDS = 5.0
 """The client's attempt timeout. A lost or late message impairs its process for that long."""
@@ -43,6 +45,8 @@ class SimTransport:
         self._address = address
         self._replica_id = address.partition(":")[0]
         self._process = CALLING_PROCESS.get()
+        self._has_been_refused = False
+        self.on_port_reopened: Callable[[], None] = lambda: None
 
     async def unary(
         self,
@@ -55,12 +59,16 @@ class SimTransport:
     ) -> tuple[Message, Mapping[str, str | bytes]]:
         if not self.is_connected():
             await asyncio.sleep(self._rng.uniform(*LATENCY_SECONDS))
+            self._has_been_refused = True
             raise Unavailable(f"{self._address}: connection refused")
+        if self._has_been_refused:
+            self._has_been_refused = False
+            self.on_port_reopened()
         if isinstance(request, allocator_pb2.AllocateRequest):
             self._process.caller_ids.add(request.idempotency.caller_id)
         call = Call(self._process.principal, metadata=dict(metadata), timeout_seconds=timeout)
         exchange = _Exchange(self._process, method, request.SerializeToString(), call)
-        self._transmit(exchange, partial(self._deliver, exchange))
+        self._transmit(exchange, partial(self._deliver, exchange), 0)
         try:
             async with asyncio.timeout(timeout):
                 reply = await self._await_reply(exchange)
@@ -98,10 +106,10 @@ class SimTransport:
             if exchange.is_stuck or is_cut_off or replica is None or replica.clock.is_paused:
                 return self._reset()
 
-    def _transmit(self, exchange: _Exchange, arrive: Callable[[], None]) -> None:
+    def _transmit(self, exchange: _Exchange, arrive: Callable[[], None], seconds: float) -> None:
         loop = self._cluster.loop
         process = self._process
-        seconds = max(process.cut_off_until - loop.now, 0) + self._rng.uniform(*LATENCY_SECONDS)
+        seconds += max(process.cut_off_until - loop.now, 0) + self._rng.uniform(*LATENCY_SECONDS)
         if loop.now < process.lossy_until and self._rng.happens(0.4):
             fate = self._rng.choice(("reset", "reset", "lost", "late"))
             if fate == "reset":
@@ -132,16 +140,49 @@ class SimTransport:
         reply: Reply
         try:
             rpc = dispatcher.rpcs[exchange.method]
-            reply = await dispatcher.unary(rpc, exchange.data, exchange.call)
+            try:
+                reply = await dispatcher.unary(rpc, exchange.data, exchange.call)
+            except NotLeader as error:
+                if not (self._process.has_token and error.leader):
+                    raise
+                reply = await self._forward(exchange, error.leader.partition(":")[0])
         except (RaftallocError, TimeoutError) as error:
             reply = self._as_received(error, exchange.call)
         await clock.sleep(0)
         return reply
 
+    async def _forward(self, exchange: _Exchange, leader_id: str) -> bytes:
+        """Let the leader serve a call, for as long as this replica follows it."""
+        cluster = self._cluster
+        follower = cluster.processes[self._replica_id]
+        if leader_id not in cluster.dispatchers:
+            raise Unavailable(f"{leader_id}: connection refused")
+        dispatcher = cluster.dispatchers[leader_id]
+        leader_clock = cluster.processes[leader_id].clock
+
+        async def serve() -> bytes:
+            await leader_clock.sleep(0)
+            rpc = dispatcher.rpcs[exchange.method]
+            reply = await dispatcher.unary(rpc, exchange.data, exchange.call)
+            await leader_clock.sleep(0)
+            return reply
+
+        task = cluster.loop.create_task(serve(), name="call", context=leader_clock.context.copy())
+        try:
+            while not task.done() and follower.raft.leader_id == leader_id:
+                await asyncio.wait([task], timeout=FORWARDING_CHECK_SECONDS)
+            if not task.done() or task.cancelled():
+                raise OutcomeUnknown("the leader has changed")
+            return task.result()
+        finally:
+            task.cancel()
+
     def _send_reply(self, exchange: _Exchange, handler: asyncio.Task[Reply]) -> None:
         reply = self._reset() if handler.cancelled() else handler.result()
         if not exchange.reply.done():
-            self._transmit(exchange, partial(exchange.finish, reply))
+            is_slow = self._cluster.loop.now < self._process.slow_until
+            seconds = self._rng.uniform(*SLOW_SECONDS) if is_slow else 0
+            self._transmit(exchange, partial(exchange.finish, reply), seconds)
 
     def _as_received(self, error: Exception, call: Call) -> RaftallocError:
         """Convert an error as gRPC's two ends would."""

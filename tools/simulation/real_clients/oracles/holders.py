@@ -3,8 +3,8 @@
 | Name | Property |
 |---|---|
 | overlap | Of two blocks on one unit or under one key, one has a lower token and a grant that has ended. |
-| stale-entry | No block starts unwarned on an expired grant, unless its process was suspended. |
-| unwarned | `lost` is set within 0.1 s of a lease's expiry, within 3 s of a known end, and within a lease period of any other end, unless the holder's clock has stopped. |
+| stale-entry | Without a suspend, `acquire` returns with half a lease, and no block starts expired and unwarned. |
+| unwarned | A running holder is warned within 0.1 s of an expiry, 3.1 s of a known end, and a lease of any other end. |
 | uninformed | A holder without a fault learns of an end, a preemption notice or a migration within two seconds. |
 | false-loss | A handle reports a definite loss only of a grant that has ended, and with its real reason. |
 | false-warning | A holder without a fault is not warned about a live grant. |
@@ -18,6 +18,7 @@ import math
 from itertools import combinations, product
 from typing import TYPE_CHECKING
 
+from raftalloc.client.handles.late_grants import RENEWALS_MAX
 from raftalloc.core.model.events import LEASE_EXPIRED
 from tools.simulation.real_clients.process import ALLOCATE_ONLY
 
@@ -58,8 +59,14 @@ class HolderOracle:
             return
         for member in block.members:
             grant = self._grants[member.id]
-            if grant.end_reason == LEASE_EXPIRED and member.lost is None:
-                self._report("stale-entry", f"{block} starts on the expired {member.id}")
+            has_expired = grant.end_reason == LEASE_EXPIRED
+            if block.is_acquire and len(grant.client_renewals) < RENEWALS_MAX:
+                is_old = now > grant.renewed_at + grant.lease_seconds / 2 + WARNING_SECONDS
+                is_stale = has_expired or (bool(grant.lease_seconds) and is_old)
+            else:
+                is_stale = has_expired and member.lost is None
+            if is_stale:
+                self._report("stale-entry", f"{block} starts on the old lease of {member.id}")
 
     def check_release(self, block: Call) -> None:
         """Check a `release` that has returned. A role that may not read cannot find a replacement."""
@@ -101,6 +108,8 @@ class HolderOracle:
                 self._report("false-loss", f"{block} reports of the live {grant.id}: {lost}")
             elif not facts.has_fault(block.process, since, facts.now):
                 self._report("false-warning", f"{block} reports of the live {grant.id}: {lost}")
+        elif self._is_unconfirmed(block, grant):
+            self._report("unwarned", f"{block} has not renewed {grant.id} for a lease period")
         elif self._is_notified(block, grant):
             if member.preempt_at is None and self._is_overdue(block, grant.noticed_at):
                 self._report("uninformed", f"{block} has missed the notice of {grant.id}")
@@ -116,8 +125,9 @@ class HolderOracle:
             is_late = self._is_notified(block, grant) and self._is_overdue(block, grant.ended_at)
             if is_late or self._has_renewed_since_end(block, grant):
                 self._report("uninformed", f"{subject} has not learned of it")
-        elif block.process.principal != ALLOCATE_ONLY and not (grant.original or grant.replacement):
-            if code != grant.end_reason:
+        elif code != grant.end_reason and block.process.principal != ALLOCATE_ONLY:
+            has_migrated = grant.original or grant.replacement
+            if not has_migrated:
                 self._report("false-loss", f"{subject} reports: {member.lost}")
 
     def _check_reactions(self, block: Call) -> None:
@@ -160,6 +170,17 @@ class HolderOracle:
         since = now - grant.lease_seconds / 3 - CONTACT_SECONDS
         is_due = grant.lease_seconds and max(grant.ended_at, block.entered_at) < since
         return bool(is_due) and not self._facts.has_fault(block.process, since, now)
+
+    def _is_unconfirmed(self, block: Call, grant: Grant) -> bool:
+        """Return whether the lease could have expired, although an outage or an operator has kept it."""
+        now = self._facts.now
+        starts = [grant.granted_at, *grant.client_renewals[-1:]]
+        starts += grant.original.client_renewals[-1:] if grant.original else []
+        starts += [] if block.is_acquire else [block.entered_at]
+        if not grant.lease_seconds or now <= max(starts) + grant.lease_seconds + WARNING_SECONDS:
+            return False
+        is_excused = block.process.suspended.overlaps(block.called_at, now)
+        return not (is_excused or self._was_just_stopped(block))
 
     def _must_be_warned(self, block: Call, member: Allocation, grant: Grant) -> bool:
         now = self._facts.now

@@ -1,0 +1,182 @@
+"""Check the life of each request in the committed log against the call that made it.
+
+| Name | Property |
+|---|---|
+| foreign-write | No process changes a request that it has neither made nor resumed. |
+| early-release | A client releases or withdraws nothing that its program still uses or waits for. |
+| needless-expiry | A holder or waiter that can renew keeps its grant or its place. |
+| slow-cleanup | Without a fault, a request and its replacements end within two seconds of leaving or cancelling. |
+| slow-call | Without a fault, a call returns within two seconds of its grant, its withdrawal or the end of its wait. |
+| outcome | A call returns its own request's members, and gives up only with a cause. |
+| overstay | Outages aside, an unrenewed grant ends within a lease period, and its replacement within another. |
+| chatter | A lease is renewed at most a few times in its period. |
+| leak | Nothing is held once all callers have left and their leases have run out. |
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from raftalloc.core.model.events import LEASE_EXPIRED
+from tools.simulation.real_clients.oracles.base import PROMPT_SECONDS, RECOVERY_SECONDS
+from tools.simulation.real_clients.process import ALLOCATE_ONLY
+
+if TYPE_CHECKING:
+    from tools.simulation.real_clients.calls import Call
+    from tools.simulation.real_clients.ledger import End, Grant, Request, Write
+    from tools.simulation.real_clients.oracles.base import Facts
+
+RENEWALS_PER_LEASE_MAX = 20
+SLACK_SECONDS = 0.5
+
+
+class RequestOracle:
+    def __init__(self, facts: Facts) -> None:
+        self._facts = facts
+        self._requests = facts.ledger.requests
+        self._report = facts.report
+
+    def check_write(self, write: Write) -> None:
+        request = write.request
+        if write.sender not in request.owners:
+            detail = f"{write.name} of {write.sender.name} changes request {request.id}"
+            self._report("foreign-write", detail)
+            return
+        call = write.grant.call if write.grant else request.call
+        if write.grant and write.name == "Renew":
+            self._check_renewal_rate(write.grant)
+        if call is None or not call.is_open or call.process is not write.sender:
+            return
+        if write.name == "Release" and write.grant and call.is_in_block:
+            has_moved = write.grant.replacement and call.finished_move_at > write.grant.granted_at
+            if not has_moved or any(each.id == write.grant.id for each in call.members):
+                self._report("early-release", f"{call} still uses {write.grant.id}")
+        waits_until = min(call.called_at + _wait_seconds(call) - SLACK_SECONDS, call.gives_up_at)
+        is_waiting = self._facts.now < waits_until
+        if write.name == "Cancel" and is_waiting and not call.key:
+            self._report("early-release", f"{call} still waits for {request.id}")
+
+    def check_end(self, end: End) -> None:
+        grant = end.grant
+        call = grant.call if grant else end.request.call
+        if end.reason != LEASE_EXPIRED or call is None or not call.is_open:
+            return
+        if grant and grant.replacement and call.finished_move_at > grant.granted_at:
+            return  # The release of the original has failed.
+        if grant and grant.replacement and grant.ends_ms != grant.event.ends_ms:
+            return  # Extending a replacement does not lengthen a lease that the original's end cut short.
+        if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
+            return  # It may not read the replacement.
+        renewed_at = grant.renewed_at if grant else end.request.renewed_at
+        if call.is_resumption and renewed_at < call.entered_at:
+            is_timely = call.entered_at + 4 <= self._facts.now and call.process.clock_error >= 0
+            if not is_timely or self._facts.has_fault(call.process, renewed_at, self._facts.now):
+                return
+        # An outage is no excuse, because the cluster extends the lease by its length.
+        impaired_seconds = call.process.impaired.seconds_within(renewed_at, self._facts.now)
+        if impaired_seconds < end.request.lease_seconds / 3:
+            subject = f"allocation {grant.id}" if grant else f"request {end.request.id}"
+            self._report("needless-expiry", f"{call} did not renew {subject}")
+
+    def check_requests(self) -> None:
+        for request in self._requests.values():
+            if request.waiting_count:
+                self._check_cleanup(request.call, f"request {request.id}")
+            for grant in request.grants:
+                if not grant.end_reason:
+                    self._check_live_grant(grant)
+        for call in self._facts.calls.all:
+            if call.is_open and call.handle is None and not call.is_resumption:
+                self._check_pending(call)
+
+    def check_grant(self, call: Call) -> None:
+        grants = [self._facts.ledger.grants[each.id] for each in call.members]
+        assert call.handle is not None
+        count = call.options.get("count", 1)
+        is_whole = call.is_acquire or (call.options.get("gang") and not call.handle.refusal)
+        if len(set(grants)) != len(grants) or (is_whole and len(grants) != count):
+            self._report("outcome", f"{call} gets {len(grants)} of {count} members")
+        for grant in grants:
+            is_own = call.process in grant.request.owners
+            if grant.request.agent_id != call.agent_id or not is_own:
+                self._report("outcome", f"{call} gets {grant.id} of request {grant.request.id}")
+
+    def check_refusal(self, call: Call) -> None:
+        """Check a call without a key that was granted nothing."""
+        requests = [each for each in self._requests.values() if each.call is call]
+        if self._facts.has_fault(call.process, call.called_at, self._facts.now):
+            return
+        for request in requests:
+            if request.waiting_count:
+                self._report("outcome", f"{call} is refused while {request.id} still waits")
+            is_single = call.options.get("count", 1) == 1
+            if is_single and request.end_reasons == {"RELEASED"}:
+                self._report("outcome", f"{call} is refused although {request.id} was granted")
+
+    def find_leaks(self) -> list[Request]:
+        """Return the live requests, except those without a lease that nobody was left to release."""
+        return [
+            each
+            for each in self._requests.values()
+            if each.is_live and (each.lease_seconds or not _may_be_orphan(each))
+        ]
+
+    def _check_live_grant(self, grant: Grant) -> None:
+        call = grant.call
+        is_hidden = call and grant.original and call.process.principal == ALLOCATE_ONLY
+        if not is_hidden:
+            self._check_cleanup(call, f"allocation {grant.id}")
+        now = self._facts.now
+        if grant.lease_seconds and now > (due_at := _latest_expiry(grant)):
+            outage_seconds = self._facts.outages.seconds_within(grant.request.made_at, now)
+            if outage_seconds:  # A new leader counts an outage from the last entry in the log.
+                outage_seconds += grant.lease_seconds
+            if now > due_at + outage_seconds + SLACK_SECONDS:
+                self._report(
+                    "overstay", f"{grant.id} of {grant.request.agent_id} outlasts its lease"
+                )
+
+    def _check_cleanup(self, call: Call | None, subject: str) -> None:
+        if call is None or call.keeps_grant or call.ended_at == math.inf:
+            return
+        facts = self._facts
+        # Only a running client makes up for a fault.
+        is_final = (call.key and call.handle is None) or call.process.is_closed
+        if is_final and facts.has_fault(call.process, call.called_at - RECOVERY_SECONDS, facts.now):
+            return
+        if facts.is_overdue(call.process, call.ended_at):
+            self._report("slow-cleanup", f"{call} has left {subject} behind")
+
+    def _check_pending(self, call: Call) -> None:
+        facts = self._facts
+        if facts.has_fault(call.process, call.called_at - RECOVERY_SECONDS, facts.now):
+            return
+        if call.is_in_batch:
+            return  # It returns with the others.
+        requests = [each for each in self._requests.values() if each.call is call]
+        due_at = math.inf if call.key else call.called_at + _wait_seconds(call)
+        if requests and not requests[-1].waiting_count:
+            due_at = min(due_at, requests[-1].decided_at)
+        if facts.now > due_at + PROMPT_SECONDS:
+            self._report("slow-call", f"{call} has not returned")
+
+    def _check_renewal_rate(self, grant: Grant) -> None:
+        since = self._facts.now - grant.lease_seconds
+        count = sum(each > since for each in grant.client_renewals)
+        if count > RENEWALS_PER_LEASE_MAX and not (grant.ends_ms or grant.notice_count):
+            self._report("chatter", f"{grant.id} was renewed {count} times in one lease period")
+
+
+def _wait_seconds(call: Call) -> float:
+    wait = call.options.get("wait")
+    return math.inf if wait is True else float(wait or 0)
+
+
+def _latest_expiry(grant: Grant) -> float:
+    inherited = _latest_expiry(grant.original) if grant.original else 0
+    return max(grant.confirmed_at, inherited) + grant.lease_seconds
+
+
+def _may_be_orphan(request: Request) -> bool:
+    return any(each is None or each.is_dead or each.is_closed for each in request.owners)
