@@ -137,6 +137,8 @@ def _build_servicers(process: ReplicaProcess, leadership: Leadership) -> Mapping
         _Absent,
         Admin=_Admin(process, leadership),
         Allocator=allocator,
-        Events=EventsServicer(watches=watches, rollups=_ABSENT, owners=owners, timelines=_ABSENT),
+        Events=EventsServicer(
+            engine=engine, watches=watches, rollups=_ABSENT, owners=owners, timelines=_ABSENT
+        ),
         Notices=notices,
     )

@@ -8,6 +8,7 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tools.simulation.real_clients.process import SERVICE
 from tools.simulation.real_clients.transport import SLOW_SECONDS
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 RECOVERY_SECONDS = 3.0
 """The time after a replica's fault in which the cluster elects a leader, and its clients find it."""
-ALONE_SECONDS = (1.0, 1.0, 2.5)
+ALONE_SECONDS = (2.5, 3.0)
 HANG_SECONDS = 13
 TOKEN_LEASE_SECONDS_MIN = 10
 """A client with a token leaves a hung replica only after an attempt has timed out."""
@@ -64,7 +65,7 @@ class Faults:
     async def disturb_clients(self, processes: Sequence[ClientProcess], calls: Calls) -> None:
         while True:
             await self._sleep(0.3 * self._calm)
-            holders = [each.process for each in calls.blocks]
+            holders = [each.process for each in calls.blocks if each.agent_id != SERVICE]
             self.disturb(
                 self._rng.choice(holders if holders and self._rng.happens(0.7) else processes)
             )
@@ -77,6 +78,8 @@ class Faults:
 
     def disturb_receiver(self, grant: Grant) -> None:
         """Perhaps disturb a process while the news of its grant or its replacement is on the way."""
+        if grant.request.agent_id == SERVICE:
+            return
         if grant.call and self._rng.happens(
             (0.4 if grant.event.waited_ms or grant.original else 0.1) / self._calm
         ):
@@ -110,14 +113,14 @@ class Faults:
             case "pause" | "suspend":
                 self._stop(process, seconds, seconds if kind == "suspend" else 0)
 
-    async def disturb_replicas(self, outages: Periods, calls: Calls) -> None:
-        # Few runs would otherwise restart the replicas under a client that cannot probe them.
+    async def disturb_replicas(
+        self, outages: Periods, start_token_holder: Callable[[], None]
+    ) -> None:
+        # Few runs would otherwise restart the replicas under a healthy holder that cannot probe them.
         if len(self._cluster.ids) > 1 and self._lease_seconds == TOKEN_LEASE_SECONDS_MIN:
-            for _ in range(round(2 * self._lease_seconds)):
-                await asyncio.sleep(1)
-                if any(each.process.has_token for each in calls.blocks):
-                    await self._restart_all(outages)
-                    break
+            start_token_holder()
+            await asyncio.sleep(self._rng.uniform(1, self._lease_seconds))
+            await self._restart_all(outages)
         while True:
             await self._sleep(2 * self._calm)
             if (leader := self._cluster.leader) is None:

@@ -61,6 +61,7 @@ class Grant:
     end_reason: str = ""
     ended_at: float = 0.0
     replacement: Grant | None = None
+    has_had_replacement: bool = False
 
     @property
     def id(self) -> int:
@@ -216,6 +217,7 @@ class Ledger:
         request.grants.append(grant)
         if original:
             original.replacement = grant
+            original.has_had_replacement = True
         elif request.waiting_count:
             request.waiting_count -= 1
             request.decided_at = now

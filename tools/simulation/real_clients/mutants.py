@@ -75,7 +75,7 @@ def _keep_replacements_until_deadline() -> AbstractContextManager[Any]:
 
 MUTANTS = {
     "own-retry-key": Mutant(
-        "overlap", 0, edit(Session._decide_with_key, "earlier.id)", "call.caller_id)")
+        "retry", 4, edit(Session._decide_with_key, "earlier.id)", "call.caller_id)")
     ),
     "retry-watches-one-member": Mutant(
         "retry",
@@ -84,12 +84,12 @@ MUTANTS = {
     ),
     "late-reply-not-renewed": Mutant(
         "stale-entry",
-        0,
+        13,
         edit(late_grants._may_be_late, " or loop_time() - decision.leased_at > half_lease_s", ""),
     ),
     "release-leaves-replacement": Mutant(
         "slow-cleanup",
-        0,
+        2,
         edit(
             AllocationTracker.release,
             "await release_replacements(self._client, replacement_id)",
@@ -98,12 +98,12 @@ MUTANTS = {
     ),
     "renewal-counts-from-reply": Mutant(
         "unwarned",
-        0,
+        3,
         edit(KeepAlive._run, "expires_at = sent_at + ttl_s", "expires_at = loop.time() + ttl_s"),
     ),
     "cancelled-waiter-stays": Mutant(
         "slow-cleanup",
-        0,
+        12,
         edit(
             Rollbacks._undo_request,
             "await withdraw(self._client, queued.request_id, request.agent_id)",
@@ -120,21 +120,21 @@ MUTANTS = {
         ),
     ),
     "waiter-never-renews": Mutant(
-        "needless-expiry", 0, edit(Acquirer._renewing, "if queued.expires_ms:", "if False:")
+        "needless-expiry", 3, edit(Acquirer._renewing, "if queued.expires_ms:", "if False:")
     ),
     "listing-renews-at-once": Mutant(
         "overstay", 0, edit(Session.allocations_of, "renews_from = renews_from", "renews_from = 0")
     ),
-    "replacement-outlasts-dead-holder": Mutant("overstay", 0, _keep_replacements_until_deadline),
+    "replacement-outlasts-dead-holder": Mutant("overstay", 14, _keep_replacements_until_deadline),
     "surge-ignores-lease": Mutant(
-        "needless-expiry", 0, lambda: mock.patch.object(surge, "LEASE_SHARE", 100)
+        "slow-renewal", 15, lambda: mock.patch.object(surge, "LEASE_SHARE", 100)
     ),
     "known-end-ignored": Mutant(
-        "unwarned", 0, edit(KnownEnd.watch, "if end_ms and math", "if False and math")
+        "unwarned", 2, edit(KnownEnd.watch, "if end_ms and math", "if False and math")
     ),
     "known-end-without-asking": Mutant(
         "false-warning",
-        0,
+        24,
         edit(
             KnownEnd._keep_asking,
             "await self._ask()",
@@ -145,16 +145,16 @@ MUTANTS = {
         "foreign-write", 0, edit(Session._decide_with_key, "is_exclusive=True", "")
     ),
     "loss-not-reported": Mutant(
-        "uninformed", 0, edit(Allocation._on_loss, "handle._loss or error", "None")
+        "uninformed", 2, edit(Allocation._on_loss, "handle._loss or error", "None")
     ),
     "timeout-counts-as-loss": Mutant(
         "false-loss",
-        0,
+        14,
         edit(keepalive.is_transient, " or isinstance(error, Unavailable | OutcomeUnknown)", ""),
     ),
     "dead-caller-counts-as-alive": Mutant(
         "retry",
-        0,
+        1,
         edit(
             EarlierRequest._wait_for_end,
             "await read(partial(observer.has_been_renewed, member))",
@@ -163,10 +163,10 @@ MUTANTS = {
     ),
     "retry-polls-rarely": Mutant(
         "slow-retry",
-        0,
+        19,
         edit(EarlierRequest._wait_for_end, "min(poll_interval_s, POLL_INTERVAL_S_MAX)", "5"),
     ),
     "loss-cancels-nothing": Mutant(
-        "reaction", 0, edit(LossGuard.check, "self._task.cancel()", "pass")
+        "reaction", 2, edit(LossGuard.check, "self._task.cancel()", "pass")
     ),
 }

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Drain, Migrate, Renew, Terminate, Uncordon
 from tools.simulation.clock import WALL_START_MS
+from tools.simulation.real_clients.process import SERVICE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +42,7 @@ class Operator:
         while True:
             await asyncio.sleep(self._rng.expovariate(1) * 0.3 * self._lease_seconds)
             action = self._rng.choice(_ACTIONS)
-            grants = self._ledger.live_grants
+            grants = [each for each in self._ledger.live_grants if each.request.agent_id != SERVICE]
             if action == "extension":
                 grants = [each for each in grants if each.ends_ms]
             if grants:

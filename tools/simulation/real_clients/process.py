@@ -12,6 +12,8 @@ TENANT = "team"
 """A scoped principal with the role `agent`, and its quota."""
 ALLOCATE_ONLY = "batch"
 """A principal that may allocate, but not view."""
+SERVICE = "service-7d9f8b6c5-x2k4q"
+"""An agent that the operator and the clients' faults leave alone."""
 
 
 class Periods:

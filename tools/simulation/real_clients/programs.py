@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftalloc import AllocationLost, ResourceRequest
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from tools.simulation.real_clients.calls import Call
-from tools.simulation.real_clients.process import ALLOCATE_ONLY, TENANT
+from tools.simulation.real_clients.process import ALLOCATE_ONLY, SERVICE, TENANT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -60,6 +60,8 @@ def draw_step(rng: RandomSource, number: int, lease_seconds: float, principal: s
         # Only `acquire` keeps a queued request under its lease, so only it may wait for ever.
         forever = (True, True) if method == "acquire" else ()
         options["wait"] = rng.choice((None, 2, 2 * lease_seconds, *forever))
+        if options["wait"] is True and "count" in options and "gang" not in options:
+            options["wait"] = 8 * lease_seconds  # A partly granted array can deadlock with a gang.
     if rng.happens(0.3):
         options["duration"] = rng.choice((0.3, 0.5, 1.2)) * lease_seconds
     return Step(method, options)
@@ -113,6 +115,21 @@ class Program:
             else:
                 await self._hold_all(calls, handles)
             return
+
+    async def hold_connection(self) -> None:
+        """Hold a leased grant that has no rivals for four lease periods."""
+        options = {
+            "agent_id": SERVICE,
+            "agent_type": TENANT,
+            "lease_ttl": self._lease_seconds,
+            "resources": {"db_connections": 1},
+        }
+        call = self._open_call(Step("acquire", options), is_in_batch=False)
+        with suppress(Rejected, *_OUTAGE), self._ending_on_error([call]):
+            async with self._manager.acquire(ResourceRequest(**call.options)) as handle:
+                self._enter(call, handle)
+                await asyncio.sleep(4 * self._lease_seconds)
+                self._end(call)
 
     async def resume(self, agent_id: str) -> None:
         """Take over the grants of a dead agent, as after its restart."""

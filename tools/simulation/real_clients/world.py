@@ -63,6 +63,7 @@ class ClientWorld:
         self._loop.on_unhandled = self._on_unhandled
         self._verdict = Verdict(seed)
         self._has_ended = False
+        self._leader: object = None
         self._lease_seconds = self._rng.choice(LEASES_SECONDS)
         self._processes: list[ClientProcess] = []
         self._workers: list[ClientProcess] = []
@@ -111,7 +112,7 @@ class ClientWorld:
         facts = self._oracles.facts
         faults = asyncio.gather(
             self._faults.disturb_clients(self._workers, facts.calls),
-            self._faults.disturb_replicas(facts.outages, facts.calls),
+            self._faults.disturb_replicas(facts.outages, self._start_token_holder),
             self._operator.run(),
         )
         await self._observe(FAULT_LEASES * self._lease_seconds)
@@ -205,6 +206,11 @@ class ClientWorld:
         self._workers.append(process := self._start_process(TENANT))
         self._run_program(process, lambda program: program.resume(agent_id))
 
+    def _start_token_holder(self) -> None:
+        process = self._start_process(TENANT)
+        process.has_token = True
+        self._run_program(process, Program.hold_connection)
+
     def _list(self, agent_id: str) -> None:
         self._run_program(self._start_process(TENANT), lambda each: each.show_status(agent_id))
 
@@ -263,7 +269,14 @@ class ClientWorld:
             if self._verdict.oracle:
                 return
             await asyncio.sleep(CHECK_SECONDS)
+            self._record_leader()
             self._oracles.check_state()
+
+    def _record_leader(self) -> None:
+        leader = self._cluster.leader
+        if leader is not self._leader:
+            self._leader = leader
+            self._oracles.facts.leader_since = self._loop.now if leader else math.inf
 
     async def _settle(self) -> None:
         find_leaks = self._oracles.requests.find_leaks
@@ -297,7 +310,8 @@ class ClientWorld:
         self._report("crash", repr(error))
 
     def _report(self, oracle: str, detail: str) -> None:
-        if self._only_oracle in ("", oracle) and not self._has_ended:
+        is_wanted = self._only_oracle in ("", oracle) or oracle == "crash"
+        if is_wanted and not self._has_ended:
             self._note(f"{oracle}: {detail}")
             self._verdict.oracle = self._verdict.oracle or oracle
 

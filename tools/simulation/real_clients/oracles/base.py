@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -29,6 +30,8 @@ class Facts:
     report: Callable[[str, str], None]
     outages: Periods = field(default_factory=Periods)
     """When a client may have been unable to find a leader."""
+    leader_since: float = math.inf
+    """Since when the current leader has been serving."""
 
     @property
     def now(self) -> float:

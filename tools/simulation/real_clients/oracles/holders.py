@@ -127,7 +127,11 @@ class HolderOracle:
                 self._report("uninformed", f"{subject} has not learned of it")
         elif code != grant.end_reason and block.process.principal != ALLOCATE_ONLY:
             has_migrated = grant.original or grant.replacement
-            if not has_migrated:
+            # A restarted replica may not have stored the record yet.
+            is_forgotten = code == "ALREADY_ENDED" and self._facts.outages.overlaps(
+                0, self._facts.now
+            )
+            if not (has_migrated or is_forgotten):
                 self._report("false-loss", f"{subject} reports: {member.lost}")
 
     def _check_reactions(self, block: Call) -> None:

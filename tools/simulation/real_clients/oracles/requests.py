@@ -5,6 +5,7 @@
 | foreign-write | No process changes a request that it has neither made nor resumed. |
 | early-release | A client releases or withdraws nothing that its program still uses or waits for. |
 | needless-expiry | A holder or waiter that can renew keeps its grant or its place. |
+| slow-renewal | A holder without a fault of its own reaches a new leader within four fifths of its lease period. |
 | slow-cleanup | Without a fault, a request and its replacements end within two seconds of leaving or cancelling. |
 | slow-call | Without a fault, a call returns within two seconds of its grant, its withdrawal or the end of its wait. |
 | outcome | A call returns its own request's members, and gives up only with a cause. |
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from tools.simulation.real_clients.oracles.base import Facts
 
 RENEWALS_PER_LEASE_MAX = 20
+RENEWAL_SHARE_MAX = 0.8
 SLACK_SECONDS = 0.5
 
 
@@ -49,7 +51,9 @@ class RequestOracle:
         if call is None or not call.is_open or call.process is not write.sender:
             return
         if write.name == "Release" and write.grant and call.is_in_block:
-            has_moved = write.grant.replacement and call.finished_move_at > write.grant.granted_at
+            has_moved = (
+                write.grant.has_had_replacement and call.finished_move_at > write.grant.granted_at
+            )
             if not has_moved or any(each.id == write.grant.id for each in call.members):
                 self._report("early-release", f"{call} still uses {write.grant.id}")
         waits_until = min(call.called_at + _wait_seconds(call) - SLACK_SECONDS, call.gives_up_at)
@@ -62,7 +66,7 @@ class RequestOracle:
         call = grant.call if grant else end.request.call
         if end.reason != LEASE_EXPIRED or call is None or not call.is_open:
             return
-        if grant and grant.replacement and call.finished_move_at > grant.granted_at:
+        if grant and grant.has_had_replacement and call.finished_move_at > grant.granted_at:
             return  # The release of the original has failed.
         if grant and grant.replacement and grant.ends_ms != grant.event.ends_ms:
             return  # Extending a replacement does not lengthen a lease that the original's end cut short.
@@ -89,6 +93,8 @@ class RequestOracle:
         for call in self._facts.calls.all:
             if call.is_open and call.handle is None and not call.is_resumption:
                 self._check_pending(call)
+            elif call.is_in_block:
+                self._check_renewals(call)
 
     def check_grant(self, call: Call) -> None:
         grants = [self._facts.ledger.grants[each.id] for each in call.members]
@@ -160,6 +166,19 @@ class RequestOracle:
             due_at = min(due_at, requests[-1].decided_at)
         if facts.now > due_at + PROMPT_SECONDS:
             self._report("slow-call", f"{call} has not returned")
+
+    def _check_renewals(self, block: Call) -> None:
+        facts = self._facts
+        for member in block.members:
+            grant = facts.ledger.grants[member.id]
+            if grant.end_reason or not grant.lease_seconds:
+                continue
+            since = max(
+                facts.leader_since, block.entered_at, grant.granted_at, *grant.client_renewals[-1:]
+            )
+            is_late = facts.now > since + RENEWAL_SHARE_MAX * grant.lease_seconds
+            if is_late and not block.process.impaired.overlaps(since - RECOVERY_SECONDS, facts.now):
+                self._report("slow-renewal", f"{block} is late to renew {grant.id}")
 
     def _check_renewal_rate(self, grant: Grant) -> None:
         since = self._facts.now - grant.lease_seconds
