@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftalloc import ResourceManager
 from raftalloc.client.client import TIMEOUT_S, Client
@@ -72,14 +72,13 @@ class _Connection:
     tracked_hostname = ""
 
     def __init__(self, client: Client) -> None:
-        self.thread: Any = _Thread()
-        self.background: Any = Session(client, timeout=TIMEOUT_S, thread=self.thread)
-        self.background.acquired = _OrderedSet()
-        self.background._pending = _OrderedSet()
+        self.thread = _Thread()
+        self.background = Session(client, timeout=TIMEOUT_S, thread=cast("Any", self.thread))
+        self.background.acquired = cast("Any", _OrderedSet())
+        self.background._pending = cast("Any", _OrderedSet())
 
     def session(self) -> Session:
-        session: Session = self.background
-        return session
+        return self.background
 
 
 class SimManager(ResourceManager):

@@ -34,7 +34,7 @@ class Mutant:
     oracle: str
     """The property that must find it."""
     seed: int
-    """The first seed that does."""
+    """A seed that does."""
     plant: Callable[[], AbstractContextManager[Any]]
 
 
@@ -149,7 +149,7 @@ MUTANTS = {
     ),
     "timeout-counts-as-loss": Mutant(
         "false-loss",
-        14,
+        25,
         edit(keepalive.is_transient, " or isinstance(error, Unavailable | OutcomeUnknown)", ""),
     ),
     "dead-caller-counts-as-alive": Mutant(

@@ -80,7 +80,9 @@ class HolderOracle:
     def check_finished_move(self, block: Call, replacement_ids: list[int]) -> None:
         for replacement_id in replacement_ids:
             original = self._grants[replacement_id].original
-            if original and original.replacement and not original.end_reason:
+            if original is None or original.original:
+                continue  # A holder that has missed two migrations lets the allocation between them expire.
+            if original.replacement and not original.end_reason:
                 self._report("result", f"{block} has finished its move, but {original.id} is live")
 
     def check_extension(self, block: Call, ends_ms: dict[int, int]) -> None:
