@@ -70,7 +70,8 @@ class UseMeter:
             numbers = await asyncio.to_thread(find_cards)
             delay_s = CARD_CHECK_S
         excess = f"GPU {', '.join(numbers)}, which allocation {self._allocation.id} does not hold"
-        remedy = "do not set CUDA_VISIBLE_DEVICES in the job"
+        # The cluster does not record which process called `acquire`.
+        remedy = "do not set CUDA_VISIBLE_DEVICES in the job, unless it acquired that GPU itself"
         self._warn("gpu", excess, remedy if visible_devices else f"request gpu=1, and {remedy}")
 
     async def finish(self) -> None:

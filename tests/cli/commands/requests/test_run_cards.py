@@ -87,6 +87,7 @@ def test_job_on_a_colleagues_card_gets_one_warning(start, resources, remedy):
     assert job.communicate()[0] == ""
     assert "uses GPU 0, " in warning
     assert f"does not hold; {remedy}" in warning
+    assert "unless it acquired that GPU itself" in warning
 
 
 @pytest.mark.heavy
