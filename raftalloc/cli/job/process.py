@@ -78,13 +78,14 @@ class Job:
     def send(self, signum: int) -> None:
         """Send SIGTERM or SIGKILL to the whole job, and another signal to the command's group."""
         if signum == signal.SIGTERM:
-            self._send_sigterm(math.inf)
+            self._spared.limit(math.inf)
+            self._send_sigterm()
         else:
             self._send_with_group(signum, self.process_ids() if signum == signal.SIGKILL else [])
 
-    def _send_sigterm(self, grace_s: float) -> None:
+    def _send_sigterm(self) -> None:
         pids = self.own_process_ids()
-        self._spared = SparedWorkers(pids, grace_s)
+        self._spared.select(pids)
         if self._spared.pids:
             self._record_signal(signal.SIGTERM)
             _send_each(signal.SIGTERM, (pid for pid in pids if pid not in self._spared.pids))
@@ -108,10 +109,11 @@ class Job:
     def terminate(self, grace_s: float) -> None:
         """Send SIGTERM only once, because many programs skip their cleanup on a second one.
 
-        `grace_s` is the time until SIGKILL.
+        `grace_s` is the time until SIGKILL. It also applies to the workers that an earlier SIGTERM spared.
         """
+        self._spared.limit(grace_s)
         if not self._is_stopping:
-            self._send_sigterm(grace_s)
+            self._send_sigterm()
 
     def set_timeout(self, seconds: float) -> None:
         """Have the job killed unless this is called again in time."""

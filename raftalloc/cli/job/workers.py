@@ -16,7 +16,7 @@ from raftalloc.client.rpc.retry import loop_time
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_MARGIN_S: Final = 5.0
+_EARLY_MAX_S: Final = 5.0
 _DEFAULT_GRACE_S: Final = 30.0
 """Stands in for the grace period if no SIGKILL is due, as after a plain `kill`."""
 _WORKER_ARGUMENTS: Final = (
@@ -29,21 +29,29 @@ _DATA_LOADER: Final = "pt_data_worker"
 
 
 class SparedWorkers:
-    """The workers that have not yet been sent SIGTERM. Create it before any process is signalled.
+    """The workers that have not yet been sent SIGTERM.
 
     A worker is spared until its program exits, but a program may also be waiting for its workers to end. So a worker
-    with a handler, which may have to save, is signalled early in the grace period, and one without is signalled late.
-    No program waits for a data loader.
+    with a handler, which may have to save, is signalled early in the grace period. One without is signalled halfway,
+    which leaves its program time to save afterwards. No program waits for a data loader.
     """
 
-    def __init__(self, pids: Sequence[int] = (), grace_s: float = math.inf) -> None:
-        # Read once, because a handler may restore the default action before it saves.
+    def __init__(self) -> None:
+        self.pids: set[int] = set()
+        self._programs: set[int] = set()
+        self._early_at = self._halfway_at = math.inf
+
+    def select(self, pids: Sequence[int]) -> None:
+        """Find the workers among a job's processes. Call it before any of them is signalled."""
+        # Read now, because a handler may restore the default action before it saves.
         self._programs = {pid for pid in pids if _handles_sigterm(pid) and _is_python(pid)}
-        grace_s = _DEFAULT_GRACE_S if grace_s == math.inf else grace_s
-        margin_s = min(_MARGIN_S, grace_s / 2)
-        self._early_at = loop_time() + margin_s
-        self._late_at = loop_time() + grace_s - margin_s
         self.pids = set(filter(self._has_program, pids))
+
+    def limit(self, grace_s: float) -> None:
+        """Fit the delays into a grace period that starts now. They never get longer."""
+        grace_s = _DEFAULT_GRACE_S if grace_s == math.inf else grace_s
+        self._early_at = min(self._early_at, loop_time() + min(_EARLY_MAX_S, grace_s / 6))
+        self._halfway_at = min(self._halfway_at, loop_time() + grace_s / 2)
 
     def pop_due(self) -> set[int]:
         """Remove and return the workers that must now be signalled, and those that have exited."""
@@ -56,7 +64,7 @@ class SparedWorkers:
             return True
         if _is_data_loader(pid) or _is_data_loader(host.parent_id(pid)):
             return False
-        return loop_time() >= (self._early_at if _handles_sigterm(pid) else self._late_at)
+        return loop_time() >= (self._early_at if _handles_sigterm(pid) else self._halfway_at)
 
     def _has_program(self, pid: int) -> bool:
         """Return whether the process works for a living program, perhaps through a fork server."""

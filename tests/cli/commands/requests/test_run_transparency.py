@@ -217,6 +217,28 @@ def test_terminated_run_ends_although_the_program_waits_for_a_worker(environment
 
 
 @pytest.mark.heavy
+def test_program_that_waits_for_a_worker_saves_although_its_shell_has_ended(environment, tmp_path):
+    command = f"{environment['RUN']} sh -c '{SAVING} waits_for_worker; true'"
+    with started(command, tmp_path, environment) as (runner, *_):
+        runner.terminate()
+        runner.wait()
+    assert (tmp_path / "saved").read_text() == "after 1 signal\n"
+
+
+@pytest.mark.heavy
+def test_repeated_sigterm_does_not_postpone_that_of_a_worker(environment, tmp_path):
+    command = f"{environment['RUN']} {SAVING} rank_of_a_handler fork"
+    with started(command, tmp_path, environment) as (runner, *_):
+
+        def has_saved_after_another_signal():
+            runner.terminate()
+            return (tmp_path / "saved").exists()
+
+        asyncio.run(until(has_saved_after_another_signal))
+        runner.wait()
+
+
+@pytest.mark.heavy
 @pytest.mark.parametrize("program", ["rank_of_a_handler fork", "waits_for_worker"])
 def test_program_that_waits_for_a_worker_saves_within_a_short_notice(
     program, environment, tmp_path

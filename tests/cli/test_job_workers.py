@@ -1,0 +1,49 @@
+"""When the spared workers of a job are due for SIGTERM."""
+
+import math
+
+import pytest
+
+from raftalloc.cli.job import workers
+
+PROGRAM, RANK, POOL_WORKER = 10, 11, 12
+
+
+@pytest.fixture
+def due_times(monkeypatch):
+    """Return when each worker is due, given the grace periods that start at some times."""
+    monkeypatch.setattr(workers, "_is_python", lambda _: True)
+    monkeypatch.setattr(workers, "_is_data_loader", lambda _: False)
+    monkeypatch.setattr(workers, "_is_worker", lambda pid: pid != PROGRAM)
+    monkeypatch.setattr(workers, "_handles_sigterm", lambda pid: pid != POOL_WORKER)
+    monkeypatch.setattr(workers.host, "parent_id", lambda _: PROGRAM)
+    monkeypatch.setattr(workers, "loop_time", lambda: now)
+    now = 0.0
+
+    def simulate(grace_periods):
+        nonlocal now
+        spared = workers.SparedWorkers()
+        spared.select([PROGRAM, RANK, POOL_WORKER])
+        times = {}
+        while spared.pids:
+            if now in grace_periods:
+                spared.limit(grace_periods[now])
+            times |= dict.fromkeys(spared.pop_due(), now)
+            now += 0.25
+        return times
+
+    return simulate
+
+
+@pytest.mark.parametrize(
+    ("grace_periods", "rank_s", "pool_s"),
+    [
+        pytest.param({0: 30}, 5, 15, id="default"),
+        pytest.param({0: 1}, 0.25, 0.5, id="no notice"),
+        pytest.param({0: 600}, 5, 300, id="long"),
+        pytest.param({0: math.inf, 4: math.inf}, 5, 15, id="repeated kill"),
+        pytest.param({0: math.inf, 1: 6}, 2, 4, id="kill before a short notice"),
+    ],
+)
+def test_workers_are_signalled_in_time_for_a_save(due_times, grace_periods, rank_s, pool_s):
+    assert due_times(grace_periods) == {RANK: rank_s, POOL_WORKER: pool_s}
