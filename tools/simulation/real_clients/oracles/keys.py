@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from raftalloc.client.handles.waiting.deadline import CONGESTED_PAUSE_S_MAX
 from raftalloc.core.model.events import LEASE_EXPIRED
 from tools.simulation.real_clients.oracles.base import PROMPT_SECONDS
+from tools.simulation.real_clients.process import ALLOCATE_ONLY
 
 if TYPE_CHECKING:
     from raftalloc.errors import Rejected
@@ -61,7 +62,14 @@ class KeyOracle:
             end_reasons = earlier.end_reasons | {each.end_reason for each in earlier.grants}
             if LEASE_EXPIRED not in end_reasons:
                 self._report("retry", f"{agent_id} runs again as {later.id} without an expiry")
-            if earlier.is_live or earlier.ended_at > later.made_at:
+            # A role that may not read can neither use a replacement nor wait for it.
+            owner = earlier.owners[0]
+            is_hidden = (
+                owner
+                and owner.principal == ALLOCATE_ONLY
+                and any(each.original for each in earlier.grants)
+            )
+            if not is_hidden and (earlier.is_live or earlier.ended_at > later.made_at):
                 self._report("retry", f"{agent_id} runs again as {later.id} beside {earlier.id}")
 
     def _is_held(self, block: Call) -> bool:
