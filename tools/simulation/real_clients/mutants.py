@@ -79,7 +79,7 @@ MUTANTS = {
     ),
     "retry-watches-one-member": Mutant(
         "retry",
-        0,
+        4,
         edit(EarlierRequest._wait_for_members, "in self._member_ids:", "in self._member_ids[:1]:"),
     ),
     "late-reply-not-renewed": Mutant(
