@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -35,7 +35,13 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.billing import (
+    COST_NANOS,
+    COSTED,
+    INPUT,
+    TOKEN_DIMENSIONS,
+    UNMETERED,
+)
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.accounting.pricing import (
     OWN_COST,
@@ -97,7 +103,11 @@ class Pricing:
         else:
             prices = table.with_costed(provider, model, table.of_model(provider, model))
         has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
-        for name, count in bill.counts.items():
+        unmetered = _count_unmetered(bill)
+        if unmetered:
+            self.unpriced[provider, model, UNMETERED, REQUESTS] += unmetered.total()
+            cost.incomplete = True
+        for name, count in (bill.counts - unmetered).items():
             is_covered = name in prices or (name == REQUESTS and prices and has_tokens)
             if count > 0 and not is_covered and name != COST_NANOS:
                 self.unpriced[provider, model, COSTED.get(name, name), name.rpartition("_")[2]] += (
@@ -106,6 +116,15 @@ class Pricing:
                 cost.incomplete = True
         cost.api += weigh(prices, tuple(bill.counts.items())) / _MILLION**2
         cost.estimated += weigh(prices, tuple(bill.estimated.items())) / _MILLION**2
+
+
+def _count_unmetered(bill: Bill) -> Counter[str]:
+    """Return the tokens that stand for `UNMETERED` calls. A real estimate has more than one."""
+    tokens = +bill.estimated
+    requests = tokens.pop(REQUESTS, 0)
+    del tokens[COST_NANOS]
+    is_only_input = all(COSTED.get(name, name) == INPUT for name in tokens)
+    return tokens if is_only_input and tokens.total() <= requests else Counter()
 
 
 def analyze(

@@ -1338,7 +1338,7 @@ class UnpricedUsage(_message.Message):
     name: _builtins.str
     """The resource kind or API provider."""
     detail: _builtins.str
-    """The node class or rate limit dimension."""
+    """The node class, the rate limit dimension, or `unmetered` for calls that reported no usage."""
     amount: _builtins.float
     unit: _builtins.str
     model: _builtins.str

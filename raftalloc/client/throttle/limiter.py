@@ -363,6 +363,14 @@ def principal_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
     return str(limiter._driver_for(model).credentials_id)
 
 
+def caller_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> tuple[object, ...]:
+    """Return a key that is equal for limiters whose calls count against the same limits and budgets."""
+    driver = limiter._driver_for(model)
+    caller = driver.state.caller
+    payer = caller.agent_id, caller.agent_type, caller.workflow_id, caller.allocation_id
+    return limiter.name, driver.credentials_id, *payer
+
+
 def quota_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
     """Return the quota that pays. Until the cluster has named it, return the caller's own description."""
     driver = limiter._driver_for(model)

@@ -332,7 +332,7 @@ class Call(Exchange):
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
             is_unmetered = self.quote.is_unmetered and not is_free
-            # One estimated token keeps the reports from calling a price of 0 exact.
+            # The cost report recognizes such a call by its one estimated token.
             least = self.quote.price(Counts(1, 0)) if is_unmetered else TokenUsage()
             return {**Charge()._asdict(), "usage": least}
         typical, cautious, unreported = self.quote.forecast

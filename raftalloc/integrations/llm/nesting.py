@@ -1,4 +1,4 @@
-"""Bill a request once if it passes through two wrappers for the same limit.
+"""Bill a request once if it passes through two wrappers for the same limit and caller.
 
 The outer wrapper cannot know of the inner one, so it takes a permit and offers it with the request. The inner
 wrapper takes that over for the first attempt, and gets its own permit for each retry.
@@ -23,10 +23,10 @@ _EXTENSION: Final = "raftalloc.offers"
 
 @dataclass(slots=True)
 class Offer:
-    """An exchange that `wrapper` has begun under `limit`, which is empty if it took no permit."""
+    """An exchange that `wrapper` has begun for a `caller_key`, which is None if it took no permit."""
 
     wrapper: object
-    limit: str
+    caller: object
     exchange: Exchange
     is_taken: bool = False
 
@@ -40,12 +40,12 @@ class Offer:
             request.extensions = extensions
 
 
-def take_offer(request: httpx2.Request, wrapper: object, limit: str) -> Exchange | None:
-    """Take over the call for which an outer wrapper has a permit of this limit, if there is one."""
+def take_offer(request: httpx2.Request, wrapper: object, caller: object) -> Exchange | None:
+    """Take over the call for which an outer wrapper has this caller's permit, if there is one."""
     offers: tuple[Offer, ...] = request.extensions.get(_EXTENSION, ())
     for offer in offers:
         # A program may send one request object from several threads.
-        if offer.limit == limit and offer.wrapper is not wrapper and not offer.is_taken:
+        if offer.caller == caller and offer.wrapper is not wrapper and not offer.is_taken:
             offer.is_taken = True
             return offer.exchange
     return None

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
 
 from raftalloc import RateLimiter, SyncRateLimiter
-from raftalloc.client.throttle.limiter import principal_key
+from raftalloc.client.throttle.limiter import caller_key, principal_key
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm.body import AsyncMeteredBody, MeteredBody
 from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
@@ -223,17 +223,19 @@ class _MeteredTransport:
             raise InvalidRequest("limiter", problem, remedy)
         return limiter
 
-    def _take_over(self, request: httpx2.Request, limit: str) -> Exchange | None:
-        if exchange := take_offer(request, self, limit):
+    def _take_over(self, request: httpx2.Request, caller: object) -> Exchange | None:
+        if exchange := take_offer(request, self, caller):
             self.meter.warn_once(
-                f"calls to {limit} pass through rate_limited() twice, and are billed once; "
+                "calls pass through rate_limited() twice for the same limit, and are billed once; "
                 "remove the outer one"
             )
         return exchange
 
     @contextlib.contextmanager
-    def _sending(self, request: httpx2.Request, limit: str, exchange: Exchange) -> Iterator[Offer]:
-        offer = Offer(self, limit, exchange)
+    def _sending(
+        self, request: httpx2.Request, caller: object, exchange: Exchange
+    ) -> Iterator[Offer]:
+        offer = Offer(self, caller, exchange)
         with (
             offer.attached_to(request),
             exchange.waiting(),
@@ -266,20 +268,20 @@ class _Transport(_MeteredTransport):
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
-        limit = ""
+        caller = None
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
-                limit = limiter.name
+                caller = caller_key(limiter, plan.model)
                 principal = principal_key(limiter, plan.model)
-                exchange = self._take_over(request, limit)
+                exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return self.client.send(request, **_SEND_ONLY)
-        with self._sending(request, limit, exchange) as offer:
+        with self._sending(request, caller, exchange) as offer:
             response = self.client.send(request, **_SEND_ONLY)
         if offer.is_taken:
             return response
@@ -298,20 +300,20 @@ class _AsyncTransport(_MeteredTransport):
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
-        limit = ""
+        caller = None
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
-                limit = limiter.name
+                caller = caller_key(limiter, plan.model)
                 principal = principal_key(limiter, plan.model)
-                exchange = self._take_over(request, limit)
+                exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
             return await self.client.send(request, **_SEND_ONLY)
-        with self._sending(request, limit, exchange) as offer:
+        with self._sending(request, caller, exchange) as offer:
             response = await self.client.send(request, **_SEND_ONLY)
         if offer.is_taken:
             return response

@@ -151,7 +151,7 @@ def _describe_ignored_settings(
         return
     remedy = "to change that, cancel the reservation and apply the file again"
     if not context.manages_access:
-        remedy = f"only a caller with the permission {access.MANAGE_ACCESS} can change that"
+        remedy = "ask an administrator to change that"
     if request.owner not in ("", old.request.owner):
         yield f"reservation {name} keeps its owner {old.request.owner}; {remedy}"
     # An export leaves out `limited_protection: false`, but names the owner.

@@ -87,6 +87,17 @@ def test_two_wrappers_share_one_concurrency_slot(team, provider):
     expect_cost(team, provider.bill())
 
 
+def test_inner_wrapper_of_another_quota_keeps_its_budget(team, provider):
+    team.set_quota(budgets={f"api_quota.{team.name}": "1/day"})
+    limiter, outer = (
+        team.manager.rate_limiter(team.name, agent_type=quota) for quota in (team.name, "app")
+    )
+    with rate_limited(rate_limited(httpx.Client(verify=NO_ROOTS), limiter), outer) as client:
+        url = f"{provider.url}/v1/chat/completions"
+        statuses = [client.post(url, json=PROMPT).status_code for _ in range(2)]
+    assert statuses == [200, 400]
+
+
 def test_each_retry_between_two_wrappers_takes_a_permit():
     limiter = named(SyncRateLimiter)
     transport = Retrying(rate_limited(answering(500, 500), limiter))

@@ -87,6 +87,7 @@ def test_background_jobs_do_not_raise_the_estimate_of_other_calls(team, provider
     [
         ("/v1/agents/sessions", {"agent_id": "agent_1"}),
         ("/v1/batches", {"input_file_id": "file_1"}),
+        ("/v1/audio/speech", {"model": "tts-1", "input": "Hello", "voice": "alloy"}),
         ("/v1/videos", {"model": "sora-2", "prompt": "A cat"}),
         ("/v1/fine_tuning/jobs", {"model": "gpt-4o-mini", "training_file": "file_1"}),
     ],
@@ -104,13 +105,22 @@ def test_unmetered_calls_at_a_price_of_zero_are_not_called_exact(
     with rate_limited(httpx.Client(verify=NO_ROOTS), limiter) as client:
         for _ in range(3):
             assert client.post(provider.url + path, json=body).is_success
-
-    def is_marked():
-        report = team.cost()
-        return bool(report.estimated or report.unpriced)
-
-    eventually(is_marked)
+    eventually(
+        lambda: [(each.detail, each.amount) for each in team.cost().unpriced], [("unmetered", 3)]
+    )
     assert len(warnings(caplog)) == 1
+
+
+def test_unmetered_call_that_was_not_sent_is_free(team):
+    def refuse(_request):
+        raise httpx.ConnectError("refused")
+
+    use_list_prices(team, "openai", requests=1_000_000)
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    client = rate_limited(httpx.Client(transport=httpx.MockTransport(refuse)), limiter)
+    with pytest.raises(httpx.ConnectError):
+        client.post("http://provider.test/v1/batches", json={})
+    eventually(lambda: [bool(each.estimated) for each in team.cost().api_usage], [False])
 
 
 def test_api_that_is_priced_only_by_the_request_stays_exact(team, provider, caplog):

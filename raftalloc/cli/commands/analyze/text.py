@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import charts, output
 from raftalloc.cli.charts import format_number
+from raftalloc.core.model.accounting.billing import UNMETERED
 from raftalloc.core.model.quantities import display_unit
 
 if TYPE_CHECKING:
@@ -353,6 +354,10 @@ def _cost_notes(cost: analytics_pb2.GroupCost | analytics_pb2.ApiCost) -> str:
 
 
 def describe_unpriced(usage: analytics_pb2.UnpricedUsage) -> str:
+    if usage.detail == UNMETERED:
+        model = f" for model {usage.model}" if usage.model else ""
+        calls = f"{format_number(usage.amount)} of the calls to {usage.name}{model}"
+        return f"{calls} reported no usage, so their real cost is unknown"
     name = f"{usage.name}:{usage.detail}" if usage.detail else usage.name
     name += f" of model {usage.model}" if usage.model else ""
     return (
