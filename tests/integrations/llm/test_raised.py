@@ -31,7 +31,7 @@ from tests.integrations.llm.support import (
 from tools.support.mock_provider.replies import error_reply
 
 pytestmark = pytest.mark.slow
-GUIDE = Path(__file__).parents[3] / "docs/guides/llm.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/frameworks.md"
 URL = "http://provider.test/v1/chat/completions"
 each_kind = pytest.mark.parametrize("kind", [RateLimiter, SyncRateLimiter])
 

@@ -5,6 +5,7 @@ import itertools
 import os
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import httpx
 import openai
@@ -112,15 +113,14 @@ def test_unmetered_calls_at_a_price_of_zero_are_not_called_exact(
 
 
 def test_unmetered_call_that_was_not_sent_is_free(team):
-    def refuse(_request):
-        raise httpx.ConnectError("refused")
-
-    use_list_prices(team, "openai", requests=1_000_000)
+    attempts = Mock(side_effect=[httpx.ConnectError("refused"), httpx.Response(200, json={})])
+    use_list_prices(team, "openai", requests=0)
     limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
-    client = rate_limited(httpx.Client(transport=httpx.MockTransport(refuse)), limiter)
+    client = rate_limited(httpx.Client(transport=httpx.MockTransport(attempts)), limiter)
     with pytest.raises(httpx.ConnectError):
         client.post("http://provider.test/v1/batches", json={})
-    eventually(lambda: [bool(each.estimated) for each in team.cost().api_usage], [False])
+    client.post("http://provider.test/v1/batches", json={})
+    eventually(lambda: [each.amount for each in team.cost().unpriced], [1])
 
 
 def test_api_that_is_priced_only_by_the_request_stays_exact(team, provider, caplog):

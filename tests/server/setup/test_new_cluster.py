@@ -194,8 +194,8 @@ def test_caller_who_cannot_name_an_owner_books_the_reservation_with_a_warning(
         deployer = await cluster.as_principal("deployer", role, quota=quota)
         (note,) = await apply_reservation(deployer, tmp_path, owner="tina")
         assert "booked for deployer instead of tina" in note
-        (note,) = await apply_reservation(deployer, tmp_path, owner="tina")
-        assert "ask an administrator" in note
+        notes = await apply_reservation(deployer, tmp_path, owner="tina")
+        assert "keeps its owner deployer; ask an administrator" in notes[0]
 
     auth.run(scenario)
 
