@@ -30,8 +30,14 @@ async def find_predecessors(api: Api) -> list[str]:
         "fieldSelector": "status.phase!=Succeeded,status.phase!=Failed",
     }
     pages = api.list(PODS.path(api.namespace), selectors)
-    pods = [pod["metadata"] async for page in pages for pod in page["items"]]
+    pods = [pod["metadata"] async for page in pages for pod in page["items"] if _may_run(pod)]
     return [pod["name"] for pod in pods if _precedes(pod, own["metadata"])]
+
+
+def _may_run(pod: Object) -> bool:
+    """Return False for a pod that cannot start. A stuck rollout keeps such a pod indefinitely."""
+    containers = pod["status"].get("containerStatuses", ())
+    return "nodeName" in pod["spec"] and all("running" in each["state"] for each in containers)
 
 
 def _precedes(other: Object, own: Object) -> bool:
