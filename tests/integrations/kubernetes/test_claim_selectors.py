@@ -93,6 +93,16 @@ def test_job_waits_whole_for_its_mig_profile(site, gpus):
 
 
 @on_a_cluster
+def test_profile_of_one_request_does_not_restrict_another(site, gpus):
+    node = site.add_node()
+    gpus.add_slice(node, map(mig, ["1g.5gb", "3g.20gb"]))
+    eventually(lambda: len(site.node(node).devices) == 2)
+    requests = request(1, MIG_CLASS, profile="1g.5gb"), request(1, MIG_CLASS)
+    start(site, "both", **gpus.add_template("both", *requests))
+    assert gpus.used_models() == ["nvidia.com/mig-1g.5gb", "nvidia.com/mig-3g.20gb"]
+
+
+@on_a_cluster
 def test_pod_preempts_only_on_the_model_of_exactly_its_name(site, gpus):
     gpus.add_node("H200 NVL")
     start(site, "longer", priorityClassName="test-low", **ONE)

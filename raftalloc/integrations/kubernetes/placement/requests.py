@@ -63,7 +63,10 @@ def _gpu_models(view: View, pod: Pod) -> list[str]:
     resource = pod.gated.gpu_resource
     nodes = [node for node in view.nodes.items.values() if resource and node.serves(resource)]
     if pod.charge.selections == {Selection.MIG}:
-        return slices or sorted({name for node in nodes for name in node.gpu_slices})
+        if sum(pod.requests[name] for name in slices) >= pod.resources[GPU]:
+            return slices
+        # Some of its requests take any profile.
+        return sorted({*slices, *(name for node in nodes for name in node.gpu_slices)})
     if pod.charge.selections - {Selection.WHOLE}:
         return []
     if slices or any(node.gpu_slices for node in nodes):
