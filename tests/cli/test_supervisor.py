@@ -1,7 +1,7 @@
 """When the supervisor of `raftalloc run` stops a job that is to survive an outage."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -50,3 +50,25 @@ def test_job_that_is_stopped_for_an_outage_names_a_longer_lease(code, is_advised
 
     asyncio.run(supervise())
     assert ("--lease 5m" in capsys.readouterr().err) == is_advised
+
+
+def test_drain_after_a_long_notice_shortens_the_grace_period():
+    allocation = Mock(id=1, lost=None, preempt_at=None, end_imposed=False, granted_at=END)
+    allocation.ends_at = END + timedelta(minutes=5)
+    allocation.wait_moved = asyncio.Event().wait
+
+    def poll_until_drained():
+        yield True
+        allocation.preempt_at = END + timedelta(seconds=10)
+        yield True
+        yield False
+
+    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=poll_until_drained()))
+
+    async def supervise():
+        supervisor = Supervisor(Mock(), allocation, lease_s=30, notice_s=300, survives_outage=False)
+        await supervisor.run(job)
+
+    asyncio.run(supervise())
+    (grace_s,) = job.terminate.call_args.args
+    assert grace_s <= 10

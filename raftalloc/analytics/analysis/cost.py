@@ -119,7 +119,7 @@ class Pricing:
 
 
 def _count_unmetered(bill: Bill) -> Counter[str]:
-    """Return the tokens that stand for `UNMETERED` calls. A real estimate has more than one."""
+    """Return the tokens that stand for `UNMETERED` calls. Other estimates almost always have more than one."""
     tokens = +bill.estimated
     requests = tokens.pop(REQUESTS, 0)
     del tokens[COST_NANOS]

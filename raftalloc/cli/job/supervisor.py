@@ -82,6 +82,8 @@ class Supervisor:
                     job.terminate(self._grace_s())
                     notify(f"{notice}; stopping the command")
                     self._advise_on_outage()
+                elif notice:
+                    job.terminate(self._grace_s())  # The end may have moved closer.
                 elif job.exit_code is not None and kill_at == math.inf:
                     exited_at = min(exited_at, loop_time())
                     if job.is_interrupted or loop_time() >= exited_at + LEFTOVER_GRACE_S:
