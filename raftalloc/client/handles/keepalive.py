@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.cleanup import build_renew_request
@@ -32,13 +33,33 @@ PING_FREE_INTERVAL_S: Final = 9.0
 _log = logging.getLogger(__name__)
 
 
+class _Listener(NamedTuple):
+    on_renewal: Callable[[types_pb2.Allocation, float], None]
+    on_loss: Callable[[RaftallocError, float], None]
+    on_unconfirmed: Callable[[], None]
+
+
+@dataclass(slots=True)
+class _Lease:
+    """The renewal of one lease, and the handles that follow it."""
+
+    runner: asyncio.Task[None] | asyncio.TimerHandle
+    listeners: list[_Listener]
+    is_unconfirmed: bool = False
+
+    def warn(self) -> None:
+        self.is_unconfirmed = True
+        for listener in self.listeners.copy():
+            listener.on_unconfirmed()
+
+
 class KeepAlive:
     """Runs one renewal task per lease. Most leases end before their first renewal, and need only a timer."""
 
     def __init__(self, renew: Renewal) -> None:
         """Use `renew(request, timeout_s)`, which must do its own retries. The timeout is the TTL."""
         self._renew = renew
-        self._renewals: dict[int, asyncio.Task[None] | asyncio.TimerHandle] = {}
+        self._leases: dict[int, _Lease] = {}
 
     def start(
         self,
@@ -49,6 +70,7 @@ class KeepAlive:
         on_unconfirmed: Callable[[], None] = lambda: None,
         leased_at: float | None = None,
         not_before: float = -math.inf,
+        joins: bool = False,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
@@ -57,48 +79,52 @@ class KeepAlive:
         `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         `leased_at` is the loop time at which the lease began, and defaults to now.
         `not_before` is the earliest loop time for the first renewal.
+        If the lease is already being renewed, the callbacks are used only with `joins`.
         """
-        if not allocation.lease_ttl_ms or allocation.id in self._renewals:
+        if not allocation.lease_ttl_ms:
+            return
+        listener = _Listener(on_renewal, on_loss, on_unconfirmed)
+        if shared := self._leases.get(allocation.id):
+            if joins:
+                shared.listeners.append(listener)
+                if shared.is_unconfirmed:
+                    on_unconfirmed()
             return
         loop = asyncio.get_running_loop()
         granted_at = loop.time() if leased_at is None else leased_at
 
         def start_task() -> None:
-            renewing = self._run(allocation, granted_at, on_renewal, on_loss, on_unconfirmed)
+            renewing = self._run(allocation, granted_at, lease)
             task = loop.create_task(renewing, name=f"keep-alive-{allocation.id}")
-            self._renewals[allocation.id] = task
-            task.add_done_callback(lambda _: self._renewals.pop(allocation.id, None))
+            lease.runner = task
+            task.add_done_callback(lambda _: self._leases.pop(allocation.id, None))
 
         due_at = granted_at + renewal_interval(allocation.lease_ttl_ms / 1000)
-        self._renewals[allocation.id] = loop.call_at(max(due_at, not_before), start_task)
+        lease = _Lease(loop.call_at(max(due_at, not_before), start_task), [listener])
+        self._leases[allocation.id] = lease
 
     def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""
-        renewal = self._renewals.pop(allocation_id, None)
-        if renewal is not None:
-            renewal.cancel()
+        lease = self._leases.pop(allocation_id, None)
+        if lease is not None:
+            lease.runner.cancel()
 
     @property
     def allocation_ids(self) -> frozenset[int]:
         """IDs of the allocations being renewed."""
-        return frozenset(self._renewals)
+        return frozenset(self._leases)
 
     async def close(self) -> None:
         """Stop all renewals and let the leases expire."""
-        renewals = list(self._renewals.values())
-        self._renewals = {}
+        renewals = [lease.runner for lease in self._leases.values()]
+        self._leases = {}
         for renewal in renewals:
             renewal.cancel()
         if tasks := [each for each in renewals if isinstance(each, asyncio.Task)]:
             await asyncio.wait(tasks)
 
     async def _run(
-        self,
-        allocation: types_pb2.Allocation,
-        granted_at: float,
-        on_renewal: Callable[[types_pb2.Allocation, float], None],
-        on_loss: Callable[[RaftallocError, float], None],
-        on_unconfirmed: Callable[[], None],
+        self, allocation: types_pb2.Allocation, granted_at: float, lease: _Lease
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
         leave_trace()
@@ -107,7 +133,7 @@ class KeepAlive:
         loop = asyncio.get_running_loop()
         sent_at = granted_at
         expires_at = granted_at + ttl_s
-        expiry = loop.call_at(expires_at, on_unconfirmed)
+        expiry = loop.call_at(expires_at, lease.warn)
         try:
             while True:
                 await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
@@ -116,7 +142,8 @@ class KeepAlive:
                     response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
                 except RaftallocError as error:
                     if not is_transient(error):
-                        on_loss(error, expires_at)
+                        for listener in lease.listeners.copy():
+                            listener.on_loss(error, expires_at)
                         return
                     _log.warning(
                         "could not renew allocation %d, will retry: %s", allocation.id, error
@@ -124,8 +151,10 @@ class KeepAlive:
                 else:
                     expiry.cancel()
                     expires_at = sent_at + ttl_s
-                    expiry = loop.call_at(expires_at, on_unconfirmed)
-                    on_renewal(response.allocation, sent_at)
+                    expiry = loop.call_at(expires_at, lease.warn)
+                    lease.is_unconfirmed = False
+                    for listener in lease.listeners.copy():
+                        listener.on_renewal(response.allocation, sent_at)
         finally:
             expiry.cancel()
 

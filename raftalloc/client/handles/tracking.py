@@ -165,7 +165,7 @@ class AllocationTracker:
             self.known_end.start(self.message, leased_at, self.renews_from)
         self._renew_current(leased_at)
 
-    def _renew_current(self, leased_at: float) -> None:
+    def _renew_current(self, leased_at: float, *, joins: bool = False) -> None:
         allocation_id = self.message.id
         self._replacement_leased_at = leased_at
         self._keep_alive.start(
@@ -175,6 +175,7 @@ class AllocationTracker:
             on_loss=partial(self._on_renewal_failure, allocation_id),
             leased_at=leased_at,
             not_before=self.renews_from,
+            joins=joins,
         )
 
     def report_if_ended(self) -> None:
@@ -300,7 +301,8 @@ class AllocationTracker:
         self.message = allocation
         self.previous = None if has_ended else old
         self._warnings = {key: each for key, each in self._warnings.items() if key == old.id}
-        self._renew_current(self._replacement_leased_at)
+        # After `allocations_of`, the replacement may have a handle of its own too.
+        self._renew_current(self._replacement_leased_at, joins=True)
         _log.info(
             "allocation %d was replaced by %d on node %s", old.id, allocation.id, allocation.node_id
         )

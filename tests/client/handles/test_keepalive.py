@@ -87,6 +87,19 @@ def test_transient_error_does_not_lose_the_lease(run: Run, fault: RaftallocError
     run(scenario())
 
 
+def test_handle_that_joins_a_renewal_is_told_of_its_loss_too(run: Run) -> None:
+    async def scenario() -> None:
+        rejection = Rejected("LEASE_EXPIRED", "too late")
+        keep_alive = KeepAlive(FakeCluster(rejection).renew)
+        holders = Holder(), Holder()
+        for each in holders:
+            keep_alive.start(LEASED, on_renewal=each.renewed, on_loss=each.lost, joins=True)
+        for each in holders:
+            assert await asyncio.wait_for(each.losses.get(), WAIT_TIMEOUT_S) is rejection
+
+    run(scenario())
+
+
 def test_rejected_renewal_reports_loss_once(run: Run) -> None:
     async def scenario() -> None:
         rejection = Rejected("LEASE_EXPIRED", "too late")
