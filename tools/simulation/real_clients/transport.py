@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.handles.waiting.deadline import CONGESTED_PAUSE_S_MAX
 from raftalloc.client.rpc.status import PING_AFTER, from_rpc_error
 from raftalloc.client.rpc.transport import Contact
 from raftalloc.errors import NotLeader, OutcomeUnknown, RaftallocError, Unavailable
@@ -73,6 +74,7 @@ class SimTransport:
             async with asyncio.timeout(timeout):
                 reply = await self._await_reply(exchange)
         except TimeoutError:
+            exchange.has_timed_out = True
             raise OutcomeUnknown(f"{self._address}: deadline exceeded") from None
         finally:
             exchange.abandon()
@@ -137,6 +139,9 @@ class SimTransport:
         dispatcher = self._cluster.dispatchers[self._replica_id]
         clock = self._cluster.processes[self._replica_id].clock
         await clock.sleep(0)  # A paused replica neither reads nor replies.
+        if exchange.has_timed_out and exchange.method.endswith("/Allocate"):
+            # The caller does not know of this request, and backs off for so long before it asks again.
+            self._process.impaired.add(self._cluster.loop.now, CONGESTED_PAUSE_S_MAX)
         reply: Reply
         try:
             rpc = dispatcher.rpcs[exchange.method]
@@ -208,6 +213,7 @@ class _Exchange:
         self.reply: asyncio.Future[Reply] = process.loop.create_future()
         self.handler: asyncio.Task[Reply] | None = None
         self.is_stuck = False
+        self.has_timed_out = False
 
     def finish(self, reply: Reply) -> None:
         if not self.reply.done():
