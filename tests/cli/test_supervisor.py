@@ -72,3 +72,37 @@ def test_drain_after_a_long_notice_shortens_the_grace_period():
     asyncio.run(supervise())
     (grace_s,) = job.terminate.call_args.args
     assert grace_s <= 10
+
+
+def supervise_silent_end(*, survives_outage=False, end_imposed=False):
+    """Return the supervisor of a job whose allocation has reached its end during an outage."""
+    allocation = Mock(
+        id=1,
+        granted_at=END,
+        ends_at=END,
+        end_imposed=end_imposed,
+        preempt_at=None,
+        lost=Rejected(LEASE_UNCONFIRMED, "the cluster does not answer"),
+        wait_moved=asyncio.Event().wait,
+    )
+    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=[True, False]))
+
+    async def supervise():
+        supervisor = Supervisor(
+            Mock(), allocation, lease_s=30, notice_s=0, survives_outage=survives_outage
+        )
+        await supervisor.run(job)
+        return supervisor
+
+    return asyncio.run(supervise())
+
+
+@pytest.mark.parametrize("survives_outage", [False, True])
+def test_duration_that_ends_in_an_outage_is_no_preemption(survives_outage, capsys):
+    assert not supervise_silent_end(survives_outage=survives_outage).was_preempted
+    (message,) = capsys.readouterr().err.splitlines()
+    assert message == "raftalloc: allocation 1 has reached its end; stopping the command"
+
+
+def test_imposed_end_in_an_outage_is_a_preemption():
+    assert supervise_silent_end(end_imposed=True).was_preempted

@@ -116,11 +116,13 @@ class Supervisor:
     @property
     def _loss(self) -> RaftallocError | None:
         """The end of the allocation. A known end needs no confirmation, even during an outage."""
-        if not self._is_riding_out:
-            return self._allocation.lost
-        if self._seconds_left() <= 0:
+        lost = self._allocation.lost
+        is_unconfirmed = getattr(lost, "code", "") == LEASE_UNCONFIRMED
+        # An end that a reservation imposes counts as a preemption, so it keeps the loss.
+        awaits_end = self._is_riding_out or (is_unconfirmed and not self._allocation.end_imposed)
+        if awaits_end and self._seconds_left() <= 0:
             return Rejected("DURATION_ENDED", f"allocation {self._original_id} has reached its end")
-        return None
+        return None if self._is_riding_out else lost
 
     def _advise_on_outage(self) -> None:
         if getattr(self._loss, "code", "") == LEASE_UNCONFIRMED:
@@ -128,7 +130,7 @@ class Supervisor:
             notify(f"to outlast a longer outage, use a longer lease, such as --lease {minutes}m")
 
     def _report_outage(self) -> None:
-        if self._is_riding_out and not self._is_in_outage:
+        if self._is_riding_out and not (self._is_in_outage or self._loss):
             notify("the command continues until the cluster confirms the end of its allocation")
         elif self._is_in_outage and not self._allocation.lost:
             notify("the lease has been renewed")
