@@ -51,6 +51,7 @@ class Supervisor:
     ) -> None:
         self._client = client
         self._allocation = allocation
+        allocation._logs_loss = False  # The supervisor reports it.
         self._lease_s = lease_s
         self._notice_s = notice_s
         self._survives_outage = survives_outage

@@ -54,6 +54,17 @@ def test_termination_is_logged_although_the_program_awaits_notices(logged):
     assert "TERMINATED" in message
 
 
+def test_preemption_is_logged_although_the_program_awaits_a_migration(logged):
+    async def program(manager):
+        held = await manager.acquire(cpu=1, agent_id=AGENT)
+        moved = asyncio.create_task(held.wait_moved())
+        await preempt(manager, held)
+        moved.cancel()
+
+    (message,) = logged(program)
+    assert "PREEMPTED" in message
+
+
 async def awaits_loss(manager):
     held = await manager.acquire(cpu=1, agent_id=AGENT)
     await asyncio.gather(held.wait_lost(), preempt(manager, held))
