@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import time
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -57,12 +58,13 @@ async def release_if_lapsed(client: Client, decision: Decision, deadline: WaitDe
 
 async def try_renew_if_late(client: Client, decision: Decision) -> Decision:
     """Like `renew_if_late`, but in an outage leave the renewal, and any warning, to the handle."""
-    try:
-        return await renew_if_late(client, decision, WaitDeadline(client, 0))
-    except (Unavailable, OutcomeUnknown):
-        if decision.leased_at is not None:
-            return decision
-        return replace(decision, leased_at=min(map(estimate_lease_start, decision.allocations)))
+    with suppress(Unavailable, OutcomeUnknown):
+        decision = await renew_if_late(client, decision, WaitDeadline(client, 0))
+    # A replay is also left unrenewed if one of its members has ended.
+    leased = [each for each in decision.allocations if each.lease_ttl_ms]
+    if decision.leased_at is not None or not leased:
+        return decision
+    return replace(decision, leased_at=min(map(estimate_lease_start, leased)))
 
 
 def estimate_lease_start(allocation: types_pb2.Allocation) -> float:

@@ -163,6 +163,10 @@ class AllocationTracker:
         leased_at = loop_time() if leased_at is None else leased_at
         if self.message.lease_ttl_ms:
             self.known_end.start(self.message, leased_at, self.renews_from)
+            has_run_out = loop_time() >= leased_at + self.message.lease_ttl_ms / 1000
+            # The renewal's timer would fire only after the caller has looked at its handle.
+            if has_run_out and self.message.state in _LIVE_STATES:
+                self._on_unconfirmed(self.message.id)
         self._renew_current(leased_at)
 
     def _renew_current(self, leased_at: float, *, joins: bool = False) -> None:

@@ -9,6 +9,8 @@ import pytest
 from raftalloc import Unavailable
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.handles import late_grants
+from raftalloc.client.handles.decision import Decision
+from raftalloc.client.rpc.retry import loop_time
 from raftalloc.manager.acquire_options import build_message
 from tests.manager.allocations.site import POD, STEP, lose_first_reply
 from tools.support.waiting import until
@@ -76,6 +78,26 @@ def test_late_grant_is_returned_in_an_outage(on_site, monkeypatch):
         assert [each.id for each in await site.members()] == [handle.id]
 
     on_site(scenario)
+
+
+def test_grant_that_is_older_than_its_lease_is_unconfirmed_from_the_start(on_site):
+    async def scenario(site):
+        granted = await leave_a_lease(site)
+        process = await site.start_process()
+        decision = Decision((granted,), None, 0.0, leased_at=loop_time() - 3601)
+        assert process._to_handle(decision).lost.code == "LEASE_UNCONFIRMED"
+
+    on_site(scenario)
+
+
+def test_replay_with_an_ended_member_does_not_count_as_a_new_lease(run, monkeypatch):
+    ended = types_pb2.Allocation(state="STATE_ENDED", end_reason="TERMINATED")
+    live = types_pb2.Allocation(state="STATE_LIVE", lease_ttl_ms=30_000, expires_ms=12_000)
+    monkeypatch.setattr(late_grants, "time", Mock(time_ns=lambda: 0))
+    monkeypatch.setattr(late_grants, "loop_time", lambda: 100)
+    monkeypatch.setattr(late_grants, "WaitDeadline", Mock())
+    replay = Decision((live, ended), None, 0.0, replayed=True)
+    assert run(late_grants.try_renew_if_late(Mock(), replay)).leased_at == pytest.approx(100 - 18)
 
 
 def advance_wall_clock(monkeypatch, seconds):
