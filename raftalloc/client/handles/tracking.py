@@ -265,7 +265,12 @@ class AllocationTracker:
         if self.released:
             return
         self.stop()
-        await self.finish_move()
+        previous = self.previous
+        try:
+            await self.finish_move()
+        except BaseException:
+            self.previous = previous  # The release in the background must find it.
+            raise
         try:
             replacement_id = await self._release(self.message)
         except Rejected as error:

@@ -59,6 +59,17 @@ def test_sample_of_seeds_passes_and_a_seed_repeats_alone():
     assert run_command(f"--start {SAMPLE_SEEDS - 1} --seeds 1") == lines[-1:]
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(373897796, id="resumed migration"),
+        pytest.param(604074662, id="second replacement"),
+    ],
+)
+def test_seed_that_found_a_fault_passes(seed):
+    assert len(run_command(f"--start {seed} --seeds 1")) == 1
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_oracle_notices_a_mutant(name, replayed):
