@@ -101,6 +101,7 @@ OTHER_READS = {
     "query/views.py": ("delegation.event.expires_ms",),
     "scheduler/backfill/planning.py": ("start.expires_ms",),
     "scheduler/backfill/standby.py": ("plan.event.expires_ms",),  # The expiry of a known hold.
+    "scheduler/backfill/start_search.py": ("start.expires_ms",),
     "scheduler/pools/demand.py": ("event.nodes",),
     "state/root.py": ("delegation.event.expires_ms",),
     "tools/simulation/oracles/pools.py": ("each.nodes",),
