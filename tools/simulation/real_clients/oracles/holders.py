@@ -41,6 +41,8 @@ class HolderOracle:
         self._facts = facts
         self._grants = facts.ledger.grants
         self._report = facts.report
+        self._end_learned_at: dict[tuple[int, int], float] = {}
+        """By block and grant, when the handle first showed an end that has passed."""
 
     def check_blocks(self) -> None:
         blocks = self._facts.calls.blocks
@@ -202,7 +204,8 @@ class HolderOracle:
         elif any(round(each) <= grant.ended_ms for each in known_ms):
             # A grant that arrives late may not show how much of its duration has passed.
             delay = max(block.entered_at - grant.request.grants[0].granted_at, 0)
-            asks_from = grant.ended_at + delay
+            learned_at = self._end_learned_at.setdefault((id(block), grant.id), now)
+            asks_from = max(grant.ended_at + delay, learned_at)
             if not block.process.stopped.overlaps(grant.ended_at, now):
                 due_at = min(due_at, asks_from + KNOWN_END_SECONDS)
         return now > due_at + WARNING_SECONDS

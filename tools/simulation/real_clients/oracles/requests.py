@@ -70,6 +70,8 @@ class RequestOracle:
             return  # The release of the original has failed.
         if grant and grant.replacement and grant.ends_ms != grant.event.ends_ms:
             return  # Extending a replacement does not lengthen a lease that the original's end cut short.
+        if grant and grant.original and _is_superseded(grant, call):
+            return  # The request lapsed before its caller saw it, and the caller has made another.
         if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
             return  # It may not read the replacement.
         renewed_at = grant.renewed_at if grant else end.request.renewed_at
@@ -199,3 +201,12 @@ def _latest_expiry(grant: Grant) -> float:
 
 def _may_be_orphan(request: Request) -> bool:
     return any(each is None or each.is_dead or each.is_closed for each in request.owners)
+
+
+def _is_superseded(grant: Grant, call: Call) -> bool:
+    has_lapsed = LEASE_EXPIRED in {
+        each.end_reason for each in grant.request.grants if each is not grant
+    }
+    held_ids = {each.id for each in call.members}
+    is_unused = held_ids.isdisjoint(each.id for each in grant.request.grants)
+    return has_lapsed and bool(held_ids) and is_unused
