@@ -24,6 +24,10 @@ def load_expected(release):
         for command, output in outputs.items():
             if command.startswith("audit log"):
                 outputs[command] = list(map(reword, output))
+    for row in expected["queries"].get(HISTORY, {}).get("rows", ()):
+        for period in row.get("periods", ()):
+            if not period["end_ms"]:
+                del period["billed_ms"]  # It grows while the allocation is live.
     return expected
 
 

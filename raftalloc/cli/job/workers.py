@@ -78,7 +78,8 @@ class SparedWorkers:
 def _is_worker(pid: int) -> bool:
     return (
         host.is_fork(pid)
-        or any(word.startswith(_WORKER_ARGUMENTS) for word in host.command_line(pid))
+        # Newer Pythons put other statements before these.
+        or any(mark in word for word in host.command_line(pid) for mark in _WORKER_ARGUMENTS)
         or _is_data_loader(host.parent_id(pid))  # A decoder such as ffmpeg.
     )
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.llm.call import Exchange
 
-_EXTENSION: Final = "raftalloc.offers"
+_EXTENSION: Final = "raftalloc_offers"
 """A request's extensions, unlike its identity, survive a transport that copies it."""
 
 

@@ -8,6 +8,7 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.cli.output import Exit
+from raftalloc.core.model.quantities import BASE_KINDS
 
 
 def test_events_are_read_page_by_page_until_the_limit(fake_cluster, raftalloc):
@@ -110,7 +111,7 @@ def test_history_of_all_agents_states_its_period_and_gaps(fake_cluster, raftallo
     assert raftalloc("events", "history", "--csv").stdout.splitlines()[1] == (
         "7,'=cmd,,,,cpu=2,0,1970-01-01T00:00:01.000Z,,,3,,"
         "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z,false,false,,,,,false,,"
-        "1970-01-01T00:00:01.000Z,"
+        "1970-01-01T00:00:01.000Z," + ",," * len(BASE_KINDS)
     )
 
 
