@@ -77,7 +77,7 @@ def acquire_retry_after_death(manager):
 
 
 def leave_default_lease(manager):
-    """Return a grant that nobody renews, as if its agent had been killed."""
+    """Return a grant whose lease is not renewed, as if its agent had been killed."""
     request = ResourceRequest(agent_id=AGENT, resources={"cpu": 1}, lease_ttl=30)
     manager.run(manager.client.allocator.allocate(request.to_message()))
     return manager.allocations_of(AGENT, keep_alive=False)[0]

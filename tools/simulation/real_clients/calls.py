@@ -1,4 +1,4 @@
-"""What a program has asked for and been told, as the oracles see it."""
+"""Records of a program's calls and their results, for the oracles to check."""
 
 from __future__ import annotations
 

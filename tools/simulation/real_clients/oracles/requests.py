@@ -123,7 +123,7 @@ class RequestOracle:
                 self._report("outcome", f"{call} is refused although {request.id} was granted")
 
     def find_leaks(self) -> list[Request]:
-        """Return the live requests, except those without a lease that nobody was left to release."""
+        """Return the live requests, except possible orphans that have no lease to expire."""
         return [
             each
             for each in self._requests.values()
