@@ -64,6 +64,7 @@ def test_sample_of_seeds_passes_and_a_seed_repeats_alone():
     [
         pytest.param(373897796, id="resumed migration"),
         pytest.param(604074662, id="second replacement"),
+        pytest.param(110282591, id="slow reply from before the end"),
     ],
 )
 def test_seed_that_found_a_fault_passes(seed):

@@ -18,6 +18,7 @@ import math
 from itertools import combinations, product
 from typing import TYPE_CHECKING
 
+from raftalloc.client.handles.known_end import ANSWER_S_MAX
 from raftalloc.client.handles.late_grants import RENEWALS_MAX
 from raftalloc.core.model.events import LEASE_EXPIRED
 from tools.simulation.real_clients.process import ALLOCATE_ONLY
@@ -205,10 +206,16 @@ class HolderOracle:
             # A grant that arrives late may not show how much of its duration has passed.
             delay = max(block.entered_at - grant.request.grants[0].granted_at, 0)
             learned_at = self._end_learned_at.setdefault((id(block), grant.id), now)
-            asks_from = max(grant.ended_at + delay, learned_at)
+            asks_from = max(grant.ended_at + delay, learned_at, self._last_answer_at(block, grant))
             if not block.process.stopped.overlaps(grant.ended_at, now):
                 due_at = min(due_at, asks_from + KNOWN_END_SECONDS)
         return now > due_at + WARNING_SECONDS
+
+    def _last_answer_at(self, block: Call, grant: Grant) -> float:
+        """Return when a slow reply may last have told the holder that the grant is live."""
+        renewed_at = max(grant.client_renewals, default=-math.inf)
+        is_slow = self._facts.has_fault(block.process, renewed_at, renewed_at + ANSWER_S_MAX)
+        return renewed_at + ANSWER_S_MAX if is_slow else renewed_at
 
     def _was_just_stopped(self, block: Call) -> bool:
         now = self._facts.now
