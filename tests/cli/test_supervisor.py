@@ -3,12 +3,12 @@
 import asyncio
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from raftalloc.cli.job.supervisor import Supervisor
-from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
+from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED, Move
 from raftalloc.errors import Rejected
 
 END = datetime(2027, 1, 1, tzinfo=UTC)
@@ -67,6 +67,27 @@ def test_drain_after_a_long_notice_shortens_the_grace_period():
 
     async def supervise():
         supervisor = Supervisor(Mock(), allocation, lease_s=30, notice_s=300, survives_outage=False)
+        await supervisor.run(job)
+
+    asyncio.run(supervise())
+    (grace_s,) = job.terminate.call_args.args
+    assert grace_s <= 10
+
+
+def test_deadline_of_a_migration_limits_the_grace_period():
+    allocation = Mock(id=1, lost=None, preempt_at=None, ends_at=None, granted_at=END)
+
+    async def wait_moved():
+        allocation.id = 2
+        return Move(1, "gpu-01", 2, "gpu-02", END + timedelta(seconds=10))
+
+    allocation.wait_moved = wait_moved
+    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=[True, True, False]))
+
+    async def supervise():
+        supervisor = Supervisor(
+            AsyncMock(), allocation, lease_s=30, notice_s=0, survives_outage=False
+        )
         await supervisor.run(job)
 
     asyncio.run(supervise())

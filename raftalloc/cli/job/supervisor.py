@@ -57,6 +57,7 @@ class Supervisor:
         self._survives_outage = survives_outage
         self._is_in_outage = False
         self._original_id = allocation.id
+        self._move_deadline: datetime | None = None
         self._granted_at = allocation.granted_at
         self._started = self._renewed = loop_time()
         self._expires_at = allocation.expires_at
@@ -147,7 +148,8 @@ class Supervisor:
         """Return the time from a SIGTERM that is sent now until SIGKILL."""
         if self._loss:
             return KILL_DELAY_S
-        return min(self._seconds_left(), self._seconds_until(self._allocation.preempt_at))
+        deadlines = (self._allocation.preempt_at, self._move_deadline)
+        return min(self._seconds_left(), *map(self._seconds_until, deadlines))
 
     def _seconds_until(self, moment: datetime | None) -> float:
         if moment is None or self._granted_at is None:
@@ -186,6 +188,7 @@ class Supervisor:
     async def _wait_moved_away(self) -> None:
         """Return when a migration has ended the original. Waiting also speeds up other notices."""
         move = await self._allocation.wait_moved()
+        self._move_deadline = move.deadline
         while True:
             with suppress(RaftallocError):
                 if await self._client.allocator.get_many([move.old_id]) == [None]:
