@@ -7,7 +7,7 @@ from string import Template
 import pytest
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = ["concepts/scheduling.md", "concepts/quotas.md", "reference/scheduling.md"]
+PAGES = ["concepts/scheduling.md", "concepts/quotas.md", "reference/rules.md"]
 
 
 @pytest.mark.parametrize("page", PAGES)
