@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/grpc_agent.py"
-USAGE, GENERATE = code_blocks(ROOT / "docs/guides/grpc.md", "sh")
+USAGE, GENERATE, _TYPESCRIPT_USAGE = code_blocks(ROOT / "docs/guides/grpc.md", "sh")
 *SET_UP, RUN = (shlex.split(line)[1:] for line in USAGE.splitlines())
 REPLICAS = ("n1", "n2", "n3")
 LEASE_S = 15

@@ -26,8 +26,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/typescript"
-GUIDE = ROOT / "docs/api.md"
-REFERENCE = ROOT / "docs/reference/typescript.md"
+GUIDE = ROOT / "docs/guides/grpc.md"
 SHORT_LEASE_MS = 3000
 
 
@@ -77,7 +76,7 @@ def project(tmp_path_factory, program):
     driver = Path(__file__).with_name("typescript_driver.mjs")
     for path in [*EXAMPLE.glob("*.ts"), *EXAMPLE.glob("*.json"), driver]:
         shutil.copy(path, project)
-    for number, code in enumerate(code_blocks(GUIDE, "ts") + code_blocks(REFERENCE, "ts")):
+    for number, code in enumerate(code_blocks(GUIDE, "ts")):
         (project / f"guide{number}.ts").write_text(code)
     (project / "node_modules").symlink_to(packages)  # `import` ignores NODE_PATH.
     (project / "protos").symlink_to(ROOT / "protos")

@@ -1,4 +1,8 @@
-"""Size an attachment: the most tokens that an image can take, and the likely tokens of a file."""
+"""Size an attachment: the most tokens that an image can take, and the likely tokens of a file.
+
+The likely size is billed if a call ends before the provider reports its input. It is 1,600 tokens for
+each page of a PDF, and one token for 4 bytes of a text file or 500 bytes of a recording.
+"""
 
 from __future__ import annotations
 

@@ -216,12 +216,12 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
     run(scenario())
 
 
-@pytest.mark.parametrize("number", range(8))
+@pytest.mark.parametrize("number", range(9))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
     examples = code_blocks(GUIDE, "python")
     examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
-    assert len(examples) == 8
+    assert len(examples) == 9
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     exec(examples[number], {"__name__": "__main__"})
