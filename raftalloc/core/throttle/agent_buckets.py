@@ -79,6 +79,8 @@ def find_full_limits(state: State, provider: Provider, scopes: Sequence[str]) ->
     """Return those of the given limits for each agent that cannot add a copy.
 
     Removing another limit's copy would add tokens, so a limit below an equal share exceeds the table's size instead.
+    A provider's n configured limits thus have at most `AGENT_BUCKETS_MAX` * (1 + 1/2 + ... + 1/n) copies. The copies
+    of deleted limits remain in addition, until they have refilled.
     """
     if not scopes or len(provider.limits) < AGENT_BUCKETS_MAX:
         return []

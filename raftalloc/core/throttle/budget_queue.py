@@ -3,6 +3,7 @@
 A call waits in the queue of the narrowest budget that has no room for it, so it delays no one outside
 that budget. It passes no waiter of a higher rank, and it leaves room for earlier waiters of its own.
 A limiter goes to the back of its rank after each grant, so equal limiters take turns.
+A waiter holds no rate tokens. If the rate is short when its turn comes, it moves to the fair queue.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ cut also sets a circuit's `base_rate`, and the same percentage applies to that. 
 which a derived limit enforces. Callers then wait for it in the fair queue.
 
 The observed rate is that of the busiest of the last ten seconds, not counting calls that got a 429.
+A cut depends on these counts, so they are in the snapshot.
 For example, a limit allows 10,000 calls a minute, and the provider accepts 20 a second. After a 429, the
 base rate is 1,200 a minute and the pace is 50% of it. That recovers to 90%. From then on it doubles in each
 interval, and it ends once callers use at most half of it. All rates here are in calls per minute.

@@ -1,4 +1,7 @@
-"""Serve a short wait with one call and no log entry of its own. No decision depends on this."""
+"""Serve a short wait with one call and no log entry of its own. No decision depends on this.
+
+A call whose reply is held leaves admission, and counts towards neither load nor latency.
+"""
 
 from __future__ import annotations
 

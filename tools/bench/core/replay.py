@@ -1,6 +1,6 @@
 """Replay public traces through the state machine at full speed, and report cost per task and outcomes.
 
-Missing traces are skipped (see docs/reference/tests.md). As a baseline, the same number of simple batched requests
+Missing traces are skipped (see docs/internals/testing.md). As a baseline, the same number of simple batched requests
 is measured in the same run.
 """
 

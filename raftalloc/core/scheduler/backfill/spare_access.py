@@ -1,6 +1,7 @@
 """Decide which requests may use the spare kinds of a plan. `spare_kinds` chooses those kinds.
 
 The result for a pending request improves only when a plan changes, so a grant needs to wake nothing.
+It depends on the agent, so a probe that stands for a whole bucket must use `loosest_plans`.
 """
 
 from __future__ import annotations

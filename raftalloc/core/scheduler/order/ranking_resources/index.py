@@ -1,4 +1,8 @@
-"""Keep the ranking resources of the queue buckets current, at a cost that follows what has changed."""
+"""Keep the ranking resources of the queue buckets current, at a cost that follows what has changed.
+
+A change only marks what it affects, through the `on_` methods. `current` does the work when a rank is next needed.
+While any plan exists, it also runs after each event, because a new order can let a request pass a plan.
+"""
 
 from __future__ import annotations
 
