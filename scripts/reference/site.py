@@ -58,7 +58,7 @@ def navigation() -> list[dict[str, Any]]:
         {"Tutorial": "docs/getting-started.md"},
     ]
     all_pages = INDEX.read_text("utf-8").partition("## All pages")[2]
-    for part, links in re.findall(r"(?m)^\| (\w+) \| (\[.*) \|$", all_pages):
+    for part, links in re.findall(r"(?m)^\| ([\w ]+) \| (\[.*) \|$", all_pages):
         pages = [
             {title[0].upper() + title[1:]: str((DOCS / target).resolve().relative_to(ROOT))}
             for title, target in LINK.findall(links)
