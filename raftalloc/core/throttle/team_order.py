@@ -2,8 +2,7 @@
 
 Tokens go to the department with the lowest tag, in it to the team with the lowest tag, and in that to the
 holder with the lowest. A slot goes to the one that holds fewest for its weight, and among equals to the one
-that has held slots for the shortest time. A limit with both rates and slots is ordered by whichever is scarcer.
-`evolve.team_shares` advances the tags.
+that has held slots for the shortest time. `evolve.team_shares` advances the tags.
 
 Every grant changes the order, so only siblings are kept sorted. The queue is generated from its front, as if
 each waiter got its earmark in turn, and readers stop after a few.
