@@ -8,6 +8,7 @@ An unpaced load reports a peak only together with what was saturated; see `satur
     steady          500 on a fleet with free capacity: at 10,000 tasks a minute, and then unpaced
     queue           1,000 compete for 60 nodes, at the same two rates
     bystanders      10,000 tasks a minute: without a queue, and while 150 wait for GPUs, a provider or a quota
+    slow_bystanders the same, while the replica has half a core; this needs root
     shedding        200 offer twice the peak rate of a slowed replica, and count their errors by type
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
@@ -35,6 +36,7 @@ and from these, on the state machine alone:
 from __future__ import annotations
 
 import asyncio
+import os
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -75,7 +77,8 @@ FAN_OUTS: Final = (2_000, 20_000)
 SURGES: Final = (1_000, 2_000)
 MANAGER_CASES: Final = ("steady", "queue", "shedding", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
-CASES: Final = (*MANAGER_CASES, "bystanders", *LOADS, "callers", "holders", *SIMULATED_CASES)
+BYSTANDER_CASES: Final = ("bystanders", "slow_bystanders")
+CASES: Final = (*MANAGER_CASES, *BYSTANDER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
 _WITHOUT_BASELINE: Final = ("paced", "overload", "maintenance")
 _PACED_STAGES: Final = (
     "paced",
@@ -107,9 +110,9 @@ def _compare_case(context: Context, baseline: Path | None, case: str, run: int) 
     """Run one case on the working tree, and on the release if the case needs it."""
     if case == "callers":
         _measure_callers(context, baseline, run)
-    elif case == "bystanders":
+    elif case in BYSTANDER_CASES:
         if run == 0:  # Its replicas stay up for all runs.
-            _measure_bystanders(context, baseline)
+            _measure_bystanders(context, baseline, case)
     elif case == "decisions":
         if baseline and run == 0:
             _compare_decisions(context, baseline)
@@ -164,19 +167,25 @@ def _measure_callers(context: Context, baseline: Path | None, run: int) -> None:
             context.figures.add(NAME, f"{prefix}callers_{name}", value, unit)
 
 
-def _measure_bystanders(context: Context, baseline: Path | None) -> None:
+def _measure_bystanders(context: Context, baseline: Path | None, case: str) -> None:
+    halves_core = case == "slow_bystanders"
+    if halves_core and os.geteuid() != 0:
+        context.log(f"{case} is skipped: halving a core needs root")
+        return
+    stage = "slow_beside" if halves_core else "beside"
     for queue in bystanders.QUEUES:
-        context.log(f"bystanders: beside {queue}")
+        context.log(f"{case}: beside {queue}")
         measuring = bystanders.measure(
-            context.directory / f"{NAME}-bystanders-{queue}",
+            context.directory / f"{NAME}-{case}-{queue}",
             _trees_by_prefix(baseline),
             queue,
             rate=QUICK_RATE if context.quick else STEADY.rate,
             seconds=BYSTANDER_SECONDS / (2 if context.quick else 1),
             runs=context.runs,
+            halves_core=halves_core,
         )
         for prefix, results in asyncio.run(measuring):
-            _record(context, prefix, {f"beside_{queue}": results})
+            _record(context, prefix, {f"{stage}_{queue}": results})
 
 
 def _measure_baseline(context: Context, tree: Path, case: str, run: int) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,7 +15,8 @@ from typing import Final
 from raftalloc import ResourceManager
 from raftalloc.client.client import Client
 from tools.bench.agents.generator import on_cores
-from tools.bench.agents.steady import AGENT_CORES, Results
+from tools.bench.agents.slow_core import half_speed
+from tools.bench.agents.steady import AGENT_CORES, SERVER_CORES, Results
 from tools.bench.busy.managers.crowd import Crowd, open_crowd
 from tools.bench.busy.managers.loads import observe
 from tools.bench.busy.replica import probe_critical, start_replicas
@@ -50,6 +51,7 @@ async def measure(
     rate: float,
     seconds: float,
     runs: int,
+    halves_core: bool = False,
 ) -> list[tuple[str, Results]]:
     """Offer `rate` unrelated requests a second, whether or not the earlier ones were answered."""
     async with AsyncExitStack() as stack:
@@ -59,7 +61,9 @@ async def measure(
         ]
         measured = []
         for _ in range(runs):
-            measured += [(label, await _measure_turn(side, seconds)) for label, side in sides]
+            for label, side in sides:
+                with half_speed(SERVER_CORES) if halves_core else nullcontext():
+                    measured.append((label, await _measure_turn(side, seconds)))
             sides.reverse()  # The order A B B A cancels a steady drift.
         return measured
 
