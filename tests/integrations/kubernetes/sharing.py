@@ -1,4 +1,4 @@
-"""Steps for tests in which a claim's GPUs are held by an allocation other than its payer's."""
+"""Steps for tests in which a claim's GPUs are held by an allocation other than that of the charged pod."""
 
 from contextlib import contextmanager
 
@@ -31,7 +31,7 @@ def terminate(site, name):
 
 def assert_other_waits_for(site, gpus, name):
     """Check that `other`, which was granted the payer's GPU, starts only after the claim's last pod."""
-    expected = {(name, LIVE), ("other", WAITING)}  # A supplement has its pod's name.
+    expected = {(name, LIVE), ("other", WAITING)}  # A second allocation has its pod's name.
     eventually(lambda: set(site.states()) == expected or not site.is_gated("other"))
     assert site.is_gated("other")
     gpus.await_charge(1)
@@ -89,15 +89,15 @@ def add_unknown_claim(gpus, form="template"):
     return add("unknown", request(1, "unknown"))
 
 
-def find_supplement(site):
+def find_second_allocation(site):
     return next((each for each in site.allocations() if each.agent_id.endswith("-gpus")), None)
 
 
-def start_with_supplement(site, gpus, form="template", **spec):
+def start_with_second_allocation(site, gpus, form="template", **spec):
     gpus.limit(0)
     start_from_a_reservation(site, gpus, "b", **add_unknown_claim(gpus, form), **spec)
     gpus.await_charge(1)
-    return eventually(lambda: find_supplement(site))
+    return eventually(lambda: find_second_allocation(site))
 
 
 def restart(site):

@@ -8,7 +8,7 @@ from tests.integrations.kubernetes.jobs import queue_job, terminating
 from tests.integrations.kubernetes.sharing import (
     await_retention,
     other_namespace,
-    start_with_supplement,
+    start_with_second_allocation,
 )
 from tests.integrations.kubernetes.site import PRIORITY_CLASSES
 from tools.support.kubernetes.devices import request
@@ -28,9 +28,11 @@ def protect(site, name):
 
 
 @pytest.mark.parametrize("form", ["template", pytest.param("named", marks=pytest.mark.heavy)])
-def test_preemption_of_a_supplement_evicts_its_pod_before_the_preemptor_starts(site, gpus, form):
+def test_preemption_of_a_second_allocation_evicts_its_pod_before_the_preemptor_starts(
+    site, gpus, form
+):
     gpus.add_node("A100")
-    start_with_supplement(site, gpus, form)
+    start_with_second_allocation(site, gpus, form)
     with other_namespace(site, "rival") as rival:
         rival.add_pod("urgent", select={"site": site.namespace}, **ONE, **URGENT)
         site.await_event("b", "Preempted")
@@ -40,9 +42,9 @@ def test_preemption_of_a_supplement_evicts_its_pod_before_the_preemptor_starts(s
 
 
 @pytest.mark.heavy
-def test_disruption_budget_turns_preemption_from_a_supplement_to_another_victim(site, gpus):
+def test_disruption_budget_turns_preemption_from_a_second_allocation_to_another_victim(site, gpus):
     gpus.add_node("A100", "A100")
-    start_with_supplement(site, gpus, priorityClassName="test-low")
+    start_with_second_allocation(site, gpus, priorityClassName="test-low")
     protect(site, "b")
     here = {"select": {"site": site.namespace}}
     with other_namespace(site, "victim") as victim, other_namespace(site, "rival") as rival:
@@ -54,7 +56,9 @@ def test_disruption_budget_turns_preemption_from_a_supplement_to_another_victim(
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("is_reserved", [False, True], ids=["successor-draws", "holder-draws"])
-def test_holder_is_not_evicted_while_a_pod_of_higher_priority_uses_its_gpu(site, gpus, is_reserved):
+def test_covering_allocation_is_not_evicted_while_a_pod_of_higher_priority_uses_its_gpu(
+    site, gpus, is_reserved
+):
     gpus.add_node("A100")
     gpus.limit(1)
     shared = gpus.add_claim("shared", request())
@@ -89,7 +93,7 @@ def test_no_sharer_is_evicted_if_a_disruption_budget_protects_another(site, gpus
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("claim", [{}, ONE], ids=["without-gpu", "with-free-gpu"])
-def test_payer_is_preempted_for_cpu_although_a_budget_protects_a_sharer(site, gpus, claim):
+def test_charged_pod_is_preempted_for_cpu_although_a_budget_protects_a_sharer(site, gpus, claim):
     gpus.add_node("A100", "A100", cpu=4)
     shared = gpus.add_claim("shared", request())
     start(site, "a", cpu=3, **shared)

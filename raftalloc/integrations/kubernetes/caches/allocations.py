@@ -38,7 +38,7 @@ class AllocationCache:
     Attributes:
         inherited: The IDs of the allocations that a load has found, whose history is unknown.
         retained: The pod for whose claims an allocation other than its own keeps GPUs, by that allocation's ID
-            (see `scheduling.claim_holders`).
+            (see `scheduling.claims.ledger`).
     """
 
     def __init__(self, client: Client, cluster: str) -> None:

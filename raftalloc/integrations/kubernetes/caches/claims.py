@@ -44,7 +44,7 @@ class _User(NamedTuple):
     """A pod that names a claim. The least is the payer.
 
     Evicting the payer frees nothing while another user stays, so it is the hardest one to evict.
-    Among equals, it is the last to end, since a late takeover voids grants (see `scheduling.claim_gaps`).
+    Among equals, it is the last to end, since a late takeover revokes grants (see `scheduling.claims.recovery`).
     """
 
     is_waiting: bool

@@ -45,7 +45,7 @@ from raftalloc.integrations.kubernetes.scheduling.causes import (
     find_unmatched_selector,
     find_unpublished_gpu,
 )
-from raftalloc.integrations.kubernetes.scheduling.claim_draws import SharedDraws
+from raftalloc.integrations.kubernetes.scheduling.claims.shared_draws import SharedDraws
 from raftalloc.integrations.kubernetes.scheduling.prerequisites import Prerequisites
 from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
 from raftalloc.integrations.kubernetes.workloads.tracking import Tracking
@@ -370,7 +370,7 @@ class Requester:
     def fits(self, pod: Pod, allocation: Allocation) -> bool:
         """Return whether a gated pod can be ungated with this allocation."""
         is_live = allocation.state == Allocation.STATE_LIVE
-        if not (is_live and self._supervisor.claim_growth.gaps.is_valid(allocation)):
+        if not (is_live and self._supervisor.claim_charger.recovery.is_usable(allocation)):
             return False
         if self._shared_draws.is_duplicate(pod, allocation):
             return False
@@ -393,8 +393,8 @@ class Requester:
 
     async def ungate_all(self, agent: str, pairs: Sequence[tuple[Pod, Allocation]]) -> None:
         """Ungate each pod with its allocation, and end the reports on the agent's wait."""
-        if not await self._supervisor.claim_growth.confirm(pairs):
-            self.queue.add(agent)  # The next reconciliation releases the void grants.
+        if not await self._supervisor.claim_charger.confirm_grants(pairs):
+            self.queue.add(agent)  # The next reconciliation releases the unusable grants.
             return
         if not self._shared_draws.try_start(pairs):
             self.queue.add_after(agent, CATCH_UP_SECONDS)
@@ -413,7 +413,7 @@ class Requester:
         approval = self.handover.approvals.get(agent) if allocation.node_id == UNPLACED else None
         barred_nodes = approval.barred if approval else ()
         affinity = await self._affinity.build(pod, allocation, barred_nodes)
-        if not self._supervisor.claim_growth.admit(pod, allocation.id):
+        if not self._supervisor.claim_charger.admit(pod, allocation.id):
             return  # The change to the pod's charge starts another reconciliation.
         try:
             is_written = await pod_actions.ungate(self._view.api, pod, allocation, affinity)

@@ -111,7 +111,7 @@ class PodScheduler:
         allocations = await self._view.allocations.read(agent) if is_group else []
         await self._discovery.drop_withdrawn_gpus(self._view.allocations.of(agent))
         # This is the last wait before the pods are read, so no GPU is released that another has taken over.
-        await self._supervisor.claim_growth.catch_up()
+        await self._supervisor.claim_charger.catch_up()
         if not is_group:
             allocations = self._view.allocations.of(agent)
         if self._members.is_outdated(agent):

@@ -58,8 +58,8 @@ from raftalloc.integrations.kubernetes.runtime.workqueue import (
     unix_time,
 )
 from raftalloc.integrations.kubernetes.scheduling.causes import describe_preemptor, describe_unbound
-from raftalloc.integrations.kubernetes.scheduling.claim_growth import ClaimGrowth
-from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
+from raftalloc.integrations.kubernetes.scheduling.claims.charging import ClaimCharger
+from raftalloc.integrations.kubernetes.scheduling.claims.ledger import shared_claims
 from raftalloc.integrations.kubernetes.scheduling.recharge import Recharger
 from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
@@ -119,7 +119,7 @@ class Supervisor:
         self._preemptors = preemptors
         self._update_node = update_node
         self.recharger = Recharger(view, recorder, update_node)
-        self.claim_growth = ClaimGrowth(view, update_node, reconcile)
+        self.claim_charger = ClaimCharger(view, update_node, reconcile)
         self._unbound_since: dict[str, float] = {}
         """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
@@ -156,30 +156,30 @@ class Supervisor:
         is_in_step = pod.node in ("", allocation.node_id) and pod.resources == dict(
             allocation.resources
         )
-        holders = self.claim_growth.holders
+        ledger = self.claim_charger.ledger
         may_share = not all(claim.template for claim in pod.claims)
-        if is_in_step or not (may_share or pod.key in holders.dependents):
+        if is_in_step or not (may_share or pod.key in ledger.failed_resizes):
             return await self._check(pod, allocation)
-        self.claim_growth.retry_if_due(pod)
+        self.claim_charger.retry_if_due(pod)
         # A move or resize from stale values could undo a takeover, and leave a shared claim unpaid.
-        async with self.claim_growth.paused():
+        async with self.claim_charger.paused():
             current = await self._view.allocations.look_up(allocation.id)
             has_ended = not current.id or current.state == Allocation.STATE_ENDED
             if has_ended or self._view.pods.items.get(pod.key) != pod:
                 return CATCH_UP_SECONDS
-            if self.claim_growth.is_behind:
+            if self.claim_charger.has_pods_to_charge:
                 return CATCH_UP_SECONDS
-            delays = [await self._check(holders.as_charged(pod, current), current)]
-            dependent = holders.dependents.get(pod.key)
-            if dependent and dependent.is_unpaid:
-                delays.append(self._report_refused_resize(pod, current, dependent.refusal))
+            delays = [await self._check(ledger.with_expected_gpus(pod, current), current)]
+            failed = ledger.failed_resizes.get(pod.key)
+            if failed and failed.has_uncovered_gpus:
+                delays.append(self._report_refused_resize(pod, current, failed.rejection))
             return min(filter(None, delays), default=None)
 
     async def check_retained(self, holder: Allocation) -> float | None:
         """Check an allocation that no pod owns, but that holds the GPUs of a pod's claim."""
         pod = find_pod_to_evict(self._view, holder)
         if pod is None:
-            await self.claim_growth.trim(holder)
+            await self.claim_charger.shrink_retained(holder)
             return None
         own = self._view.allocations.get(pod.allocation_id)
         if own is None or own.state != Allocation.STATE_LIVE:
@@ -212,9 +212,9 @@ class Supervisor:
     ) -> float | None:
         if pod.is_abandoned(unix_time()):
             self._view.pods.refresh([pod.key])
-            if pod.claims and self.claim_growth.is_behind:
+            if pod.claims and self.claim_charger.has_pods_to_charge:
                 return CATCH_UP_SECONDS  # Another pod must take over a shared claim first.
-            if not self.claim_growth.holders.retained_gpus(allocation):
+            if not self.claim_charger.ledger.retained_gpus(allocation):
                 await self._stop_charging(pod, allocation)
             return None
         delays: list[float | None] = [max(deletion.charged_until - unix_time(), CATCH_UP_SECONDS)]

@@ -1,8 +1,13 @@
 """Charge claimed GPUs to a second allocation, if a pod's own cannot be enlarged.
 
-A draw from a reservation cannot grow beyond a quota, and no allocation can grow into a reservation. The
-pod's *supplement* can do either. If the node's GPUs are reserved or granted to others, it can also be charged
-to the quota alone. It has the pod's priority, and its preemption or migration evicts the pod.
+A draw from a reservation cannot grow beyond a quota, and no allocation can grow into a reservation. A new
+allocation can do either. Its agent ID ends in `-gpus`, and it has the pod's priority. Its preemption or
+migration evicts the pod. If it ends in another way, it is replaced.
+
+If the node's GPUs are granted to another client, or are reserved and cannot be drawn, the second allocation is
+charged to the quota alone, and has no node until that grant or reservation ends. Meanwhile the node shows the
+claim's GPUs as unused, and a pod that is granted them waits in kube-scheduler. If the quota allows no further
+allocation, the GPUs are not charged at all.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ if TYPE_CHECKING:
 async def get_or_request(
     view: View, pod: Pod, node: str, gpus: int, *, may_exceed_quota: bool
 ) -> Allocation:
-    """Return a pod's supplement, and request one if it has none. A new one may lack its node and size.
+    """Return a pod's second allocation, and request one if it has none. A new one may lack its node and size.
 
     Raises:
         Rejected: The request was refused.
@@ -47,41 +52,41 @@ async def get_or_request(
 
 async def move_and_resize(
     view: View,
-    supplement: Allocation,
+    second: Allocation,
     node: str,
     gpus: int,
     *,
-    holder_ids: set[int],
+    staying_ids: set[int],
     may_exceed_quota: bool,
 ) -> None:
-    """Charge a supplement for some GPUs of a node, beside those of its pod's other holders.
+    """Charge a second allocation for some GPUs of a node, without displacing the allocations in `staying_ids`.
 
     Raises:
         Rejected: That was refused. With `may_exceed_quota`, the quota is charged anyway, now or at the next try.
     """
     amounts = {POD_SLOTS: 1, GPU: gpus}
-    growth = gpus - supplement.resources.get(GPU, 0)
+    growth = gpus - second.resources.get(GPU, 0)
     try:
-        if growth and may_exceed_quota and not supplement.reservation_id:
-            await rebind(view, supplement, node, amounts, staying_ids=holder_ids)
+        if growth and may_exceed_quota and not second.reservation_id:
+            await rebind(view, second, node, amounts, staying_ids=staying_ids)
             return
-        if supplement.node_id != node:
-            await rebind(view, supplement, node, staying_ids=holder_ids)
+        if second.node_id != node:
+            await rebind(view, second, node, staying_ids=staying_ids)
         if growth:
-            await resize(view, supplement, amounts)
+            await resize(view, second, amounts)
     except Rejected:
         if growth > 0 and may_exceed_quota:
-            await _charge_quota_alone(view, supplement, amounts)
+            await _charge_quota_alone(view, second, amounts)
         raise
 
 
-async def _charge_quota_alone(view: View, supplement: Allocation, amounts: dict[str, int]) -> None:
-    """Charge a supplement to its quota without a node."""
-    if supplement.reservation_id:
-        # A draw cannot be forced to grow. Its end opens a gap, in which it is replaced.
-        await view.allocations.end(supplement)
+async def _charge_quota_alone(view: View, second: Allocation, amounts: dict[str, int]) -> None:
+    """Charge a second allocation to its quota without a node."""
+    if second.reservation_id:
+        # A draw cannot be forced to grow. Once it has ended, `recovery` has it replaced.
+        await view.allocations.end(second)
     else:
-        await rebind(view, supplement, UNPLACED, amounts)
+        await rebind(view, second, UNPLACED, amounts)
 
 
 def _build_ordinary_request(view: View, pod: Pod, gpus: int, node: str = "") -> AllocateRequest:

@@ -50,7 +50,7 @@ def test_job_needs_quota_for_its_shared_claim_once(site, gpus):
 
 
 @pytest.mark.heavy
-def test_payer_that_ends_during_a_restart_frees_no_quota(site, gpus):
+def test_charged_pod_that_ends_during_a_restart_frees_no_quota(site, gpus):
     share_at_the_limit(site, gpus, "a", "b")
     site.system.kill_controller()
     site.remove("a")
@@ -59,7 +59,7 @@ def test_payer_that_ends_during_a_restart_frees_no_quota(site, gpus):
     assert not site.logged("Granted")["other"]
 
 
-def test_payer_that_is_stuck_terminating_frees_no_quota(site, gpus):
+def test_charged_pod_that_is_stuck_terminating_frees_no_quota(site, gpus):
     share_at_the_limit(site, gpus, "a", "b")
     site.plane.delete(f"{site.path}/pods/a", gracePeriodSeconds=1)
     site.await_event("a", "Abandoned")
@@ -97,7 +97,7 @@ def test_end_of_one_duration_frees_no_quota_of_a_shared_claim(site, gpus):
     assert not site.logged("Granted")["other"]
 
 
-def test_termination_of_each_payer_in_turn_admits_nothing(site, gpus):
+def test_termination_of_each_charged_pod_in_turn_admits_nothing(site, gpus):
     share_at_the_limit(site, gpus, "a", "b", "c")
     terminate(site, "a")
     site.await_event("a", "Evicted")
@@ -105,7 +105,7 @@ def test_termination_of_each_payer_in_turn_admits_nothing(site, gpus):
     assert_other_waits_for(site, gpus, "c")
 
 
-def test_end_of_the_duration_of_a_payer_admits_nothing(site, gpus):
+def test_end_of_the_duration_of_a_charged_pod_admits_nothing(site, gpus):
     gpus.add_node("A100", "A100")
     gpus.limit(1)
     shared = gpus.add_claim("shared", request())
@@ -118,7 +118,7 @@ def test_end_of_the_duration_of_a_payer_admits_nothing(site, gpus):
 
 
 @pytest.mark.parametrize("removed", ["", pytest.param("a", marks=pytest.mark.heavy)])
-def test_termination_of_a_payer_during_a_restart_admits_nothing(site, gpus, removed):
+def test_termination_of_a_charged_pod_during_a_restart_admits_nothing(site, gpus, removed):
     share_at_the_limit(site, gpus, "a", "b")
     site.system.kill_controller()
     terminate(site, "a")
@@ -128,7 +128,7 @@ def test_termination_of_a_payer_during_a_restart_admits_nothing(site, gpus, remo
 
 
 @pytest.mark.heavy
-def test_termination_of_a_payer_admits_no_job(site, gpus):
+def test_termination_of_a_charged_pod_admits_no_job(site, gpus):
     share_at_the_limit(site, gpus, "a", "b")
     site.remove("other")
     queue_job(site, "train", 1, pod=ONE)
@@ -140,7 +140,7 @@ def test_termination_of_a_payer_admits_no_job(site, gpus):
     eventually(lambda: site.placed().keys() - {"a"})
 
 
-def test_termination_of_the_last_payer_frees_the_quota_and_a_new_pod_needs_it(site, gpus):
+def test_termination_of_the_last_charged_pod_frees_the_quota_and_a_new_pod_needs_it(site, gpus):
     shared = share_at_the_limit(site, gpus, "a")
     terminate(site, "a")
     site.await_node("other")
@@ -158,7 +158,7 @@ def test_gpu_stays_charged_for_a_successor_that_draws_from_a_reservation(site, g
     site.remove("a")
     if restarts:
         site.system.start()
-        site.await_states(("b", LIVE), ("b", LIVE), ("other", WAITING))  # One is its supplement.
+        site.await_states(("b", LIVE), ("b", LIVE), ("other", WAITING))  # One is its second.
     else:
         await_retention(site, "a")
     assert_other_keeps_its_place_behind(site, gpus, "b")
@@ -167,7 +167,9 @@ def test_gpu_stays_charged_for_a_successor_that_draws_from_a_reservation(site, g
 @pytest.mark.parametrize(
     "cards", [pytest.param(1, marks=pytest.mark.heavy), 2], ids=["full-node", "free-card"]
 )
-def test_payer_keeps_a_reserved_gpu_for_a_successor_outside_the_reservation(site, gpus, cards):
+def test_charged_pod_keeps_a_reserved_gpu_for_a_successor_outside_the_reservation(
+    site, gpus, cards
+):
     gpus.add_node(*["A100"] * cards)
     gpus.limit(1)
     gpus.reserve("gpu=1")
@@ -183,7 +185,7 @@ def test_payer_keeps_a_reserved_gpu_for_a_successor_outside_the_reservation(site
 
 
 @pytest.mark.heavy
-def test_running_payer_keeps_the_gpu_for_a_successor_of_higher_priority(site, gpus):
+def test_running_charged_pod_keeps_the_gpu_for_a_successor_of_higher_priority(site, gpus):
     shared = share_at_the_limit(site, gpus, "a")
     start_from_a_reservation(site, gpus, "b", **shared, **URGENT)
     site.remove("a")
@@ -193,7 +195,7 @@ def test_running_payer_keeps_the_gpu_for_a_successor_of_higher_priority(site, gp
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("is_removed", [False, True], ids=["running", "retained"])
-def test_termination_of_the_holder_for_a_draw_admits_nothing(site, gpus, is_removed):
+def test_termination_of_the_covering_allocation_for_a_draw_admits_nothing(site, gpus, is_removed):
     start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
     if is_removed:
         site.remove("a")
@@ -216,7 +218,7 @@ def test_job_starts_while_its_last_run_holds_the_gpu_of_a_shared_claim(site, gpu
 
 
 @pytest.mark.heavy
-def test_holder_is_released_when_the_last_pod_is_stuck_terminating(site, gpus):
+def test_covering_allocation_is_released_when_the_last_pod_is_stuck_terminating(site, gpus):
     start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
     site.remove("a")
     await_retention(site, "a")
@@ -225,7 +227,7 @@ def test_holder_is_released_when_the_last_pod_is_stuck_terminating(site, gpus):
 
 
 @pytest.mark.heavy
-def test_holder_keeps_only_its_own_claim_for_a_pod_that_shares_two(site, gpus):
+def test_covering_allocation_keeps_only_its_own_claim_for_a_pod_that_shares_two(site, gpus):
     gpus.add_node("A100", "A100", "A100")
     gpus.limit(3)
     first, second = (gpus.add_claim(name, request()) for name in ("first", "second"))
@@ -239,7 +241,9 @@ def test_holder_keeps_only_its_own_claim_for_a_pod_that_shares_two(site, gpus):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("is_preempted", [False, True], ids=["terminated", "preempted"])
-def test_backlog_does_not_take_the_quota_of_a_holder_from_a_running_pod(site, gpus, is_preempted):
+def test_backlog_does_not_take_the_quota_of_a_covering_allocation_from_a_running_pod(
+    site, gpus, is_preempted
+):
     gpus.add_node("A100", "A100")
     gpus.limit(1)
     shared = gpus.add_claim("shared", request())
@@ -279,7 +283,7 @@ def test_backlog_of_another_namespace_does_not_take_the_gpu_from_a_running_pod(s
 
 
 @pytest.mark.heavy
-def test_pod_without_its_annotation_is_neither_a_holder_nor_in_the_way(site, gpus):
+def test_pod_without_its_annotation_is_neither_a_covering_allocation_nor_in_the_way(site, gpus):
     gpus.add_node("A100", "A100", "A100")
     gpus.limit(2)
     shared = gpus.add_claim("shared", request())

@@ -8,12 +8,12 @@ from tests.integrations.kubernetes.sharing import (
     add_unknown_claim,
     await_retention,
     combine,
-    find_supplement,
+    find_second_allocation,
     other_namespace,
     restart,
     share_at_the_limit,
     start_from_a_reservation,
-    start_with_supplement,
+    start_with_second_allocation,
     terminate,
 )
 from tests.integrations.kubernetes.site import WAITING, cli
@@ -49,8 +49,8 @@ def test_draw_is_charged_beyond_its_quota_through_a_restart_and_until_it_ends(si
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("priority", [{}, URGENT], ids=["sharer", "payer"])
-def test_supplement_adds_to_a_claim_that_another_pod_holds(site, gpus, priority):
+@pytest.mark.parametrize("priority", [{}, URGENT], ids=["sharer", "charged"])
+def test_second_allocation_adds_to_a_claim_that_another_pod_holds(site, gpus, priority):
     gpus.add_node("A100", "A100")
     gpus.limit(1)
     shared = gpus.add_claim("shared", request())
@@ -62,7 +62,9 @@ def test_supplement_adds_to_a_claim_that_another_pod_holds(site, gpus, priority)
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("restarts", [False, True])
-def test_draw_is_charged_beyond_a_lowered_limit_once_its_holder_is_lost(site, gpus, restarts):
+def test_draw_is_charged_beyond_a_lowered_limit_once_its_covering_allocation_is_lost(
+    site, gpus, restarts
+):
     start_from_a_reservation(site, gpus, "b", **share_at_the_limit(site, gpus, "a"))
     if restarts:
         site.system.kill_controller()
@@ -71,7 +73,7 @@ def test_draw_is_charged_beyond_a_lowered_limit_once_its_holder_is_lost(site, gp
     site.remove("a")
     if restarts:
         site.system.start()
-    eventually(lambda: find_supplement(site))
+    eventually(lambda: find_second_allocation(site))
     gpus.await_charge(1)
     assert not site.is_deleting("b")
     assert site.is_gated("other")
@@ -92,14 +94,14 @@ def test_visit_of_a_pod_without_the_gate_evicts_nothing(site, gpus):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("form", FORMS)
-def test_backlog_does_not_take_the_gpu_of_a_terminated_supplement(site, gpus, form):
+def test_backlog_does_not_take_the_gpu_of_a_terminated_second_allocation(site, gpus, form):
     gpus.add_node("A100")
-    supplement = start_with_supplement(site, gpus, form)
+    second_allocation = start_with_second_allocation(site, gpus, form)
     with other_namespace(site, "rival") as rival:
         for number in range(5):
             rival.add_pod(f"pod-{number}", select={"site": site.namespace}, **ONE)
         eventually(lambda: len(rival.allocations()) == 5)
-        cli(site.system, f"allocation terminate {supplement.id} --reason test")
+        cli(site.system, f"allocation terminate {second_allocation.id} --reason test")
         gpus.await_charge(1)
         eventually(lambda: [state for _, state in rival.states()] == [WAITING] * 5)
         assert all(map(rival.is_gated, rival.pods()))

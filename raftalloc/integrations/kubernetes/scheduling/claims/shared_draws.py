@@ -1,7 +1,7 @@
 """Keep two pods from starting with GPUs for one shared claim, if either draws from a reservation.
 
-Every waiting pod of a claim requests its GPUs, and all but the payer give those up later. A draw cannot
-give up the only reserved kind that it has, so the claim would stay charged twice.
+Every waiting pod of a claim requests its GPUs, and all but the charged pod give those up later. A draw
+cannot give up the only reserved kind that it has, so the claim would stay charged twice.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU
 from raftalloc.integrations.kubernetes.placement.node_assignments import has_surplus_gpus
-from raftalloc.integrations.kubernetes.scheduling.claim_holders import shared_claims
+from raftalloc.integrations.kubernetes.scheduling.claims.ledger import shared_claims
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,10 +40,10 @@ class SharedDraws:
 
     def try_start(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:
         """Note that pods are about to be ungated, unless they must first learn of another pod's start."""
-        paying = [pair for pair in pairs if GPU in pair[1].resources and shared_claims(pair[0])]
-        if any(self._is_contested(pod, grant) for pod, grant in paying):
+        with_gpus = [pair for pair in pairs if GPU in pair[1].resources and shared_claims(pair[0])]
+        if any(self._is_contested(pod, grant) for pod, grant in with_gpus):
             return False
-        self._starting.update((pod.key, grant.id) for pod, grant in paying)
+        self._starting.update((pod.key, grant.id) for pod, grant in with_gpus)
         return True
 
     def _is_contested(self, pod: Pod, grant: Allocation) -> bool:

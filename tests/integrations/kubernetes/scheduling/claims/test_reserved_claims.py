@@ -11,7 +11,7 @@ from tests.integrations.kubernetes.sharing import (
     add_unknown_claim,
     await_retention,
     combine,
-    find_supplement,
+    find_second_allocation,
     restart,
     terminate,
 )
@@ -38,8 +38,8 @@ def share_a_reserved_gpu(site, gpus, *, cards=2, **successor):
     return node
 
 
-def assert_supplement_draws(site):
-    assert eventually(lambda: find_supplement(site)).reservation_id
+def assert_second_allocation_draws(site):
+    assert eventually(lambda: find_second_allocation(site)).reservation_id
     site.await_states(("b", LIVE), ("b", LIVE), ("other", WAITING))
     assert site.is_gated("other")
     assert not site.is_deleting("b")
@@ -48,37 +48,41 @@ def assert_supplement_draws(site):
 
 
 @pytest.mark.parametrize("cards", [2, pytest.param(1, marks=pytest.mark.heavy)])
-def test_gpu_of_a_holder_that_is_lost_during_a_restart_is_drawn_again(site, gpus, cards):
+def test_gpu_of_a_covering_allocation_that_is_lost_during_a_restart_is_drawn_again(
+    site, gpus, cards
+):
     share_a_reserved_gpu(site, gpus, cards=cards)
     site.system.kill_controller()
     terminate(site, "a")
     site.remove("a")
     site.system.start()
-    assert_supplement_draws(site)
+    assert_second_allocation_draws(site)
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("annotations", [{}, {"duration": "2h"}], ids=["endless", "long"])
-def test_gpu_of_a_terminated_holder_is_drawn_again(site, gpus, annotations):
+def test_gpu_of_a_terminated_covering_allocation_is_drawn_again(site, gpus, annotations):
     share_a_reserved_gpu(site, gpus, annotations=annotations)
     terminate(site, "a")
     site.remove("a")
-    assert_supplement_draws(site)
+    assert_second_allocation_draws(site)
 
 
 @pytest.mark.heavy
-def test_supplement_draws_the_gpus_of_two_holders_that_are_lost_in_turn(site, gpus):
+def test_second_allocation_draws_the_gpus_of_two_covering_allocations_that_are_lost_in_turn(
+    site, gpus
+):
     share_two_claims(site, gpus, cards=4, reserved=2)
     terminate(site, "first")
-    eventually(lambda: find_supplement(site))
+    eventually(lambda: find_second_allocation(site))
     terminate(site, "second")
-    eventually(lambda: find_supplement(site).resources["gpu"] == 2000)
-    assert_supplement_draws(site)
+    eventually(lambda: find_second_allocation(site).resources["gpu"] == 2000)
+    assert_second_allocation_draws(site)
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("is_running", [False, True], ids=["retained", "running"])
-def test_holder_is_kept_through_a_restart_on_a_cordoned_node(site, gpus, is_running):
+def test_covering_allocation_is_kept_through_a_restart_on_a_cordoned_node(site, gpus, is_running):
     node = share_a_reserved_gpu(site, gpus, **URGENT)
     if not is_running:
         site.remove("a")
@@ -132,7 +136,7 @@ def test_claim_is_charged_once_if_two_waiting_pods_are_granted_its_gpu(site, gpu
 
 
 @pytest.mark.heavy
-def test_holders_of_two_sizes_keep_their_claims_through_a_restart(site, gpus):
+def test_covering_allocations_of_two_sizes_keep_their_claims_through_a_restart(site, gpus):
     gpus.add_node(*["A100"] * 5)
     gpus.limit(3)
     gpus.reserve("gpu=3")
@@ -210,7 +214,9 @@ def assert_b_fills_the_limit(site, gpus, limit):
         pytest.param(TAINT, 3, id="taint", marks=pytest.mark.heavy),
     ],
 )
-def test_holder_that_is_lost_on_a_closed_node_lets_no_pod_pass_the_limit(site, gpus, spec, cards):
+def test_covering_allocation_that_is_lost_on_a_closed_node_lets_no_pod_pass_the_limit(
+    site, gpus, spec, cards
+):
     node = share_a_reserved_gpu(site, gpus, cards=cards)
     gpus.add_node("A100")
     with closing(site, node, spec):
@@ -237,20 +243,24 @@ def share_two_claims(site, gpus, *, cards, reserved):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("reserved", [1, 2])
-def test_supplement_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(site, gpus, reserved):
+def test_second_allocation_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(site, gpus, reserved):
     node = share_two_claims(site, gpus, cards=2, reserved=reserved)
     gpus.add_node("A100")
     terminate(site, "first")
-    assert eventually(lambda: find_supplement(site)).reservation_id
+    assert eventually(lambda: find_second_allocation(site)).reservation_id
     with closing(site, node, CORDON):
         terminate(site, "second")
         site.remove("first", "second")
-        eventually(lambda: (each := find_supplement(site)) and each.resources.get("gpu") == 2000)
+        eventually(
+            lambda: (each := find_second_allocation(site)) and each.resources.get("gpu") == 2000
+        )
     assert_b_fills_the_limit(site, gpus, 2)
 
 
 @pytest.mark.heavy
-def test_supplement_does_not_displace_the_holder_of_its_pods_other_claim(site, gpus):
+def test_second_allocation_does_not_displace_the_covering_allocation_of_its_pods_other_claim(
+    site, gpus
+):
     node = gpus.add_node("A100", "A100")
     first, second = (gpus.add_claim(name, request()) for name in ("first", "second"))
     start(site, "first", **first)
@@ -262,19 +272,23 @@ def test_supplement_does_not_displace_the_holder_of_its_pods_other_claim(site, g
         site.remove("second")
         site.await_event("b", "ResizeRejected")
     eventually(lambda: gpus.charged() == 2)
-    assert all(each.node_id == node for each in site.allocations() if each != find_supplement(site))
+    assert all(
+        each.node_id == node for each in site.allocations() if each != find_second_allocation(site)
+    )
     assert not terminating(site)
 
 
 @pytest.mark.heavy
-def test_supplement_without_a_node_shrinks_after_a_takeover(site, gpus):
+def test_second_allocation_without_a_node_shrinks_after_a_takeover(site, gpus):
     node = share_two_claims(site, gpus, cards=2, reserved=2)
     first = {"resourceClaims": site.pods()["first"]["spec"]["resourceClaims"]}
     with closing(site, node, CORDON):
         terminate(site, "first")
         terminate(site, "second")
         site.remove("first", "second")
-        eventually(lambda: (each := find_supplement(site)) and each.resources.get("gpu") == 2000)
+        eventually(
+            lambda: (each := find_second_allocation(site)) and each.resources.get("gpu") == 2000
+        )
     start(site, "successor", **first, **URGENT)
     restart(site)
     eventually(lambda: gpus.charged() == 2)
@@ -282,7 +296,7 @@ def test_supplement_without_a_node_shrinks_after_a_takeover(site, gpus):
 
 
 @pytest.mark.heavy
-def test_sharer_follows_a_selective_payer_to_a_limited_model(site, gpus):
+def test_sharer_follows_a_selective_charged_pod_to_a_limited_model(site, gpus):
     gpus.add_node("A100", "A100")
     gpus.add_node("H100", "H100", labels={"fast": "yes"})
     gpus.limit(2, "gpu:H100")
@@ -300,12 +314,14 @@ def test_unknown_class_draws_the_reserved_gpu_that_it_took(site, gpus):
     gpus.reserve("gpu=1")
     start(site, "b", **add_unknown_claim(gpus))
     gpus.await_charge(1)
-    assert find_supplement(site).reservation_id
+    assert find_second_allocation(site).reservation_id
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("cards", [2, 4])
-def test_mixed_holders_that_are_lost_together_let_no_pod_pass_the_limit(site, gpus, cards):
+def test_mixed_covering_allocations_that_are_lost_together_let_no_pod_pass_the_limit(
+    site, gpus, cards
+):
     share_two_claims(site, gpus, cards=cards, reserved=1)
     gpus.add_node("A100")
     site.system.kill_controller()

@@ -1,4 +1,4 @@
-"""The grants of a gap give way to a refused takeover, however the backlogs behind them look."""
+"""Unused grants give their GPUs back to a claim that lost its allocation, whatever backlog waits behind them."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -8,13 +8,13 @@ import pytest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.integrations.kubernetes.model.charges import Charge
 from raftalloc.integrations.kubernetes.model.claims import ClaimReference
-from raftalloc.integrations.kubernetes.scheduling.claim_gaps import ClaimGaps
+from raftalloc.integrations.kubernetes.scheduling.claims.recovery import ClaimRecovery
 
 CLAIM = "team/shared"
-HEIR = Mock(
+CHARGED_POD = Mock(
     namespace="team",
     node="node",
-    agent="heir",
+    agent="charged",
     gated=None,
     charge=Charge(relies_on_payer=True),
     claims=[Mock(ClaimReference, claim=CLAIM, template="")],
@@ -60,34 +60,34 @@ def build_grant(number, **fields):
     return Allocation(resources={"gpu": 1000}, **fields)
 
 
-def build_gaps(cluster, pods=()):
-    """Return the gaps of a controller that is starting, and holders in which the heir is unpaid."""
-    holders = SimpleNamespace(unpaid=[HEIR])
+def build_recovery(cluster, pods=()):
+    """Return the recovery of a controller that is starting, and a ledger in which no allocation covers the claim."""
+    ledger = SimpleNamespace(uncovered_pods=[CHARGED_POD])
 
-    async def retry(_pods):
+    async def charge_again(_pods):
         if cluster.grant is None:
-            holders.unpaid = []
+            ledger.uncovered_pods = []
 
     view = Mock(allocations=cluster)
-    view.pods.items = dict(enumerate([HEIR, *pods]))
+    view.pods.items = dict(enumerate([CHARGED_POD, *pods]))
     view.occupancy.pods_by_allocation = {}
-    return ClaimGaps(view, holders, retry), holders
+    return ClaimRecovery(view, ledger, charge_again), ledger
 
 
-def close_gap(run, cluster, pods=()):
-    """Deal with the gap before a controller's start, and return whether the heir got the GPU."""
-    gaps, holders = build_gaps(cluster, pods)
-    run(gaps.close({CLAIM}))
-    run(gaps.void_grants())
-    return not holders.unpaid
+def recover(run, cluster, pods=()):
+    """Run both steps for a controller that is starting, and return whether the charged pod got the GPU."""
+    recovery, ledger = build_recovery(cluster, pods)
+    run(recovery.recover_reserved_gpus({CLAIM}))
+    run(recovery.recover_other_gpus())
+    return not ledger.uncovered_pods
 
 
 @pytest.mark.parametrize(("reservation_id", "is_ended"), [(0, False), (7, True)])
 def test_only_draws_are_ended_before_claims_may_exceed_their_quotas(run, reservation_id, is_ended):
     cluster = OneGpu()
     cluster.grant = build_grant(8, reservation_id=reservation_id)
-    gaps, _ = build_gaps(cluster)
-    run(gaps.close({CLAIM}))
+    recovery, _ = build_recovery(cluster)
+    run(recovery.recover_reserved_gpus({CLAIM}))
     assert (cluster.grant is None) == is_ended
 
 
@@ -99,7 +99,7 @@ def test_takeover_passes_any_backlogs_in_one_round_for_each(run, namespace_count
         for number in range(namespace_count):
             cluster.submit(f"rival-{number}", fields)
     cluster.grant_next()
-    assert close_gap(run, cluster)
+    assert recover(run, cluster)
     assert cluster.reads <= namespace_count + 4  # One read is the search for draws.
 
 
@@ -109,7 +109,7 @@ def test_pod_without_gpus_keeps_its_place(run):
     for _ in range(3):
         cluster.submit("rival", SINGLE)
     cluster.grant_next()
-    assert close_gap(run, cluster)
+    assert recover(run, cluster)
     assert [each.agent_id for each in cluster.pending.values()] == ["without-gpu"]
 
 
@@ -118,4 +118,4 @@ def test_running_pod_keeps_its_grant_but_not_a_replacement(run, replaces_id, is_
     cluster = OneGpu()
     cluster.grant = build_grant(8, agent_id="running", replaces_id=replaces_id)
     running = Mock(agent="running", gated=None)
-    assert close_gap(run, cluster, [running]) == is_ended
+    assert recover(run, cluster, [running]) == is_ended
