@@ -1,4 +1,18 @@
-"""List the allocations that overlap a period, newest grant first."""
+"""Answer the `History` call: list the allocations that existed in a time range, a page at a time, newest grant first.
+
+Each allocation is one row. A resize or a change of billing divides its life into periods (see `periods`): one
+that grew from 2 CPUs to 4 has two. Its row is stored with the last period only. The earlier ones are in a
+separate table. Both tables are stored as chunks, each of which unpacks into a `Frame` of columns.
+
+So `read_history` builds a page in three passes:
+
+1. Collect the newest matching rows: from the live allocations, from those that ended too recently to be stored,
+   and then from the stored chunks, until no further chunk can have a row that is new enough.
+2. Attach each row's earlier periods, and keep the periods that match the query.
+3. Look up each row's last resize before the time range.
+
+Rows are ordered, and pages are divided, by the log index of the grant.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +49,15 @@ from raftalloc.core.model.events import PREEMPTED
 from raftalloc.core.model.quantities import Vector
 
 PAGE_PERIODS_MAX: Final = 10_000
-"""A page ends early with the log entry whose grants bring it to this many ended periods."""
+"""A page ends early once its rows have this many earlier periods, but never within the grants of one log entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryRow:
-    """A grant and its end. See `HistoryResponse.Row` in events.proto."""
+    """One live or ended allocation. See `HistoryResponse.Row` in events.proto.
+
+    `_decode_rows` reads the stored columns by the names of these fields.
+    """
 
     index: int
     allocation_id: int
@@ -62,7 +79,14 @@ class HistoryRow:
 
 @dataclass(frozen=True, slots=True)
 class HistoryQuery:
-    """Empty IDs match all, a `to_ms` of 0 means now, and `before` is a page's `next_before`."""
+    """The filters and the position of a page. An empty filter matches everything.
+
+    Attributes:
+        to_ms: The end of the time range, or 0 for now.
+        before: The previous page's `next_before`, or 0 for the first page.
+        under: A quota. Only its work and that of its descendants is listed.
+        search: Text that the agent ID or workflow ID must contain, in any case.
+    """
 
     agent_id: str = ""
     workflow_id: str = ""
@@ -75,18 +99,26 @@ class HistoryQuery:
     node_id: str = ""
     ended_only: bool = False
 
-    def is_found_in(self, name: str) -> bool:
+    def matches_search(self, name: str) -> bool:
         return self.search.casefold() in name.casefold()
 
     @property
-    def owners(self) -> dict[str, str]:
+    def id_filters(self) -> dict[str, str]:
+        """The IDs that a row must have, by column name."""
         ids = {"agent_id": self.agent_id, "workflow_id": self.workflow_id}
         return {name: value for name, value in ids.items() if value}
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """`next_before` is 0 on the last page. Rows that ended before `complete_from_ms` may be missing."""
+    """One page of results.
+
+    Attributes:
+        next_before: The `before` of the query for the next page, or 0 on the last page.
+        to_ms: The end of the time range that was used.
+        complete_from_ms: Allocations that ended before this time may be missing.
+        lost: The start and end of each interval that a restore from a backup lost.
+    """
 
     rows: tuple[HistoryRow, ...]
     next_before: int
@@ -99,18 +131,18 @@ def read_history(reader: Reader, query: HistoryQuery) -> HistoryPage:
     """Return a page of rows. The grants of one log entry are never split, so it may exceed the limit."""
     fold = reader.fold
     to_ms = query.to_ms or max(reader.now_ms, query.from_ms)
-    page = _Page(reader, query, to_ms)
+    page = _PageBuilder(reader, query, to_ms)
     if not query.ended_only:
-        page.add(fold.allocations.history())
-    page.add(fold.writer.ended_frame())
-    for chunk in _chunks(reader, HISTORY_ROWS, query, to_ms):
+        page.add_rows(fold.allocations.history())
+    page.add_rows(fold.writer.ended_frame())
+    for chunk in _chunks_newest_first(reader, HISTORY_ROWS, query, to_ms):
         if page.has_more and chunk.high_index < page.lowest_index:
             break
         reader.check_deadline()
         if _may_match(reader, query, chunk):
-            page.add(Frame.unpack(fold.writer.store.get(chunk)))
-    page.complete_periods()
-    page.find_earlier_resizes()
+            page.add_rows(Frame.unpack(fold.writer.store.get(chunk)))
+    page.attach_periods()
+    page.attach_resize_times()
     return HistoryPage(
         tuple(page.rows),
         page.lowest_index if page.has_more else 0,
@@ -121,28 +153,35 @@ def read_history(reader: Reader, query: HistoryQuery) -> HistoryPage:
 
 
 def _may_match(reader: Reader, query: HistoryQuery, chunk: Chunk) -> bool:
-    """Check a chunk's lists of agents and workflows, which are much smaller than its rows."""
+    """Return whether a chunk may have a matching row, from its much smaller lists of agent and workflow IDs."""
 
-    def listed(name: str) -> list[str]:
-        return list(unpack(reader.fold.writer.store.get(chunk._replace(name=name))))
+    def read_ids(column: str) -> list[str]:
+        return list(unpack(reader.fold.writer.store.get(chunk._replace(name=column))))
 
-    if not all(value in listed(name) for name, value in query.owners.items()):
+    if not all(value in read_ids(name) for name, value in query.id_filters.items()):
         return False
     return not query.search or any(
-        map(query.is_found_in, listed("agent_id") + listed("workflow_id"))
+        map(query.matches_search, read_ids("agent_id") + read_ids("workflow_id"))
     )
 
 
-def _chunks(reader: Reader, table: str, query: HistoryQuery, to_ms: int) -> Iterator[Chunk]:
-    """Yield the chunks that may hold a row of the page, those with the newest grants first."""
+def _chunks_newest_first(
+    reader: Reader, table: str, query: HistoryQuery, to_ms: int
+) -> Iterator[Chunk]:
+    """Yield a table's chunks that may be in the time range and not wholly on earlier pages, by newest grant."""
     chunks = find_chunks(reader.fold.writer.store, ENDED, table, query.from_ms, NEVER)
     for chunk in sorted(chunks, key=lambda each: -each.high_index):
         if chunk.first_ms <= to_ms and chunk.low_index < (query.before or NEVER):
             yield chunk
 
 
-class _Page:
-    """The newest matching rows seen so far. Until `complete_periods`, each has only its last period."""
+class _PageBuilder:
+    """Keeps the newest matching rows seen so far. Until `attach_periods`, each has only its last period.
+
+    Attributes:
+        lowest_index: Once the page is full, the log index of its oldest grant. Older rows are dropped.
+        has_more: Whether a matching row was dropped, so that there is a next page.
+    """
 
     def __init__(self, reader: Reader, query: HistoryQuery, to_ms: int) -> None:
         self._reader = reader
@@ -150,47 +189,47 @@ class _Page:
         self._to_ms = to_ms
         self.rows: list[HistoryRow] = []
         self.lowest_index = 0
-        """Once the page is full, the index of its oldest row."""
         self.has_more = False
 
-    def add(self, frame: Frame) -> None:
+    def add_rows(self, frame: Frame) -> None:
+        """Add the rows of a frame that match the query, and drop those that no longer fit on the page."""
         if not len(frame):
             return
-        query = self._query
         columns = frame.columns
         if "preempted" not in columns:  # Written before 0.3.0.
             columns["preempted"] = frame.where("reason", PREEMPTED.__eq__)
-        mask = self._overlaps(columns["granted_ms"], columns["ended_ms"])
-        mask &= columns["index"] < (query.before or NEVER)
-        for name, wanted in query.owners.items():
-            mask &= frame.where(name, wanted.__eq__)
-        if query.search:
-            in_agent = frame.where("agent_id", query.is_found_in)
-            mask &= in_agent | frame.where("workflow_id", query.is_found_in)
-        is_selected = self._select(frame)
-        mask &= is_selected | self._was_selected(frame, mask & ~is_selected)
-        indices = np.concatenate([columns["index"][mask], [row.index for row in self.rows]]).astype(
-            np.int64
-        )
-        if len(indices) >= query.limit:
-            self.lowest_index = int(np.partition(indices, -query.limit)[-query.limit])
-            self.has_more |= bool(indices.min() < self.lowest_index)
+        mask = self._match_allocations(frame)
+        # A row is listed if its last period matches, or else an earlier one.
+        last_matches = self._match_periods(frame)
+        mask &= last_matches | self._match_earlier_periods(frame, mask & ~last_matches)
+        self._raise_lowest_index(columns["index"][mask])
         mask &= columns["index"] >= self.lowest_index
         rows = [row for row in self.rows if row.index >= self.lowest_index]
-        rows += _decode_rows(frame.take(mask), is_selected[mask])
+        rows += _decode_rows(frame.take(mask), last_matches[mask])
         self.rows = sorted(rows, key=attrgetter("index", "allocation_id"), reverse=True)
 
-    def complete_periods(self) -> None:
-        """Give each row its selected periods in the time range, and the size of the last one."""
+    def _raise_lowest_index(self, new_indices: Array) -> None:
+        """Set `lowest_index` to keep the newest `limit` rows, among those on the page and those about to be added."""
+        limit = self._query.limit
+        indices = np.concatenate([new_indices, [row.index for row in self.rows]]).astype(np.int64)
+        if len(indices) >= limit:
+            self.lowest_index = int(np.partition(indices, -limit)[-limit])
+            self.has_more |= bool(indices.min() < self.lowest_index)
+
+    def attach_periods(self) -> None:
+        """Give each row its matching periods in the time range, and the size and node of the last of those.
+
+        A row without such a period is dropped.
+        """
         earlier = self._read_earlier_periods()
         until_ms = min(self._to_ms, self._reader.now_ms)
         billed_time = BilledTime(self._reader.fold.writer.store, self._query.from_ms, until_ms)
         rows = []
         for row in self.rows:
-            life = join_periods(row.granted_ms, earlier[row.allocation_id], row.periods[-1])
+            all_periods = join_periods(row.granted_ms, earlier[row.allocation_id], row.periods[-1])
             periods = tuple(
                 period._replace(billed_ms=billed_time.measure(period))
-                for period in life
+                for period in all_periods
                 if period.is_selected and self._overlaps(period.start_ms, period.end_ms)
             )
             if periods:
@@ -198,18 +237,21 @@ class _Page:
                 rows.append(replace(row, periods=periods, demand=last.demand, node_id=last.node_id))
         self.rows = rows
 
-    def find_earlier_resizes(self) -> None:
-        """Set `resized_ms`, since a period that began before the time range may have kept its size."""
+    def attach_resize_times(self) -> None:
+        """Set `resized_ms` to the time of each row's last resize up to the start of the time range.
+
+        The start of its first listed period does not tell, since a change of billing also starts a period.
+        """
         from_ms = self._query.from_ms
         changed = [row for row in self.rows if row.granted_ms < row.periods[0].start_ms <= from_ms]
         if not changed:
             return
         ids = [row.allocation_id for row in changed]
         resized_ms: dict[int, int] = {}
-        for frame in self._ended_periods(min(row.granted_ms for row in changed), from_ms):
-            is_earlier_size = frame.where("reason", RESIZED.__eq__)
-            is_earlier_size &= frame.columns["ended_ms"] <= from_ms
-            found = frame.take(is_earlier_size & np.isin(frame.columns["allocation_id"], ids))
+        for frame in self._scan_period_table(min(row.granted_ms for row in changed), from_ms):
+            ended_by_resize = frame.where("reason", RESIZED.__eq__)
+            ended_by_resize &= frame.columns["ended_ms"] <= from_ms
+            found = frame.take(ended_by_resize & np.isin(frame.columns["allocation_id"], ids))
             for allocation_id, at_ms in zip(
                 found.decode("allocation_id"), found.decode("ended_ms"), strict=True
             ):
@@ -219,13 +261,26 @@ class _Page:
         ]
 
     def _overlaps(self, start_ms: Any, end_ms: Any) -> Any:
-        """Test one interval, or columns of them, against the time range. An end of 0 is open."""
+        """Return whether an interval, or each in two columns, overlaps the time range. An end of 0 is open."""
         from_ms = self._query.from_ms
         reaches_range = (end_ms == 0) | (end_ms > from_ms) | (start_ms >= from_ms)
         return reaches_range & (start_ms <= self._to_ms)
 
-    def _select(self, frame: Frame) -> Array:
-        """Apply the conditions that can differ between the periods of one allocation."""
+    def _match_allocations(self, frame: Frame) -> Array:
+        """Return a mask for the filters that apply to a whole allocation: time range, page, IDs and search."""
+        query = self._query
+        columns = frame.columns
+        mask: Array = self._overlaps(columns["granted_ms"], columns["ended_ms"])
+        mask &= columns["index"] < (query.before or NEVER)
+        for name, wanted in query.id_filters.items():
+            mask &= frame.where(name, wanted.__eq__)
+        if query.search:
+            in_agent = frame.where("agent_id", query.matches_search)
+            mask &= in_agent | frame.where("workflow_id", query.matches_search)
+        return mask
+
+    def _match_periods(self, frame: Frame) -> Array:
+        """Return a mask for the filters that apply to each period: node, quota and what the caller may see."""
         query = self._query
         mask = self._reader.visibility.mask(frame)
         if query.node_id:
@@ -234,33 +289,33 @@ class _Page:
             mask &= frame.where(PATH, lambda path: query.under in path)
         return mask
 
-    def _was_selected(self, frame: Frame, candidates: Array) -> Array:
-        """Return a mask of the candidates that have a selected period before their last."""
+    def _match_earlier_periods(self, frame: Frame, candidates: Array) -> Array:
+        """Return a mask of the candidates that have a matching period before their last."""
         columns = frame.columns
-        changed: Array = candidates & (columns.get(SINCE, 0) > columns["granted_ms"])
-        if changed.any():
-            changed &= np.isin(columns["allocation_id"], self._ids_with_selected_periods)
-        return changed
+        has_earlier: Array = candidates & (columns.get(SINCE, 0) > columns["granted_ms"])
+        if has_earlier.any():
+            has_earlier &= np.isin(columns["allocation_id"], self._ids_with_matching_earlier_period)
+        return has_earlier
 
     @cached_property
-    def _ids_with_selected_periods(self) -> Array:
+    def _ids_with_matching_earlier_period(self) -> Array:
         ids: set[int] = set()
-        for frame in self._period_frames():
-            ids.update(frame.columns["allocation_id"][self._select(frame)].tolist())
+        for frame in self._earlier_periods_in_range():
+            ids.update(frame.columns["allocation_id"][self._match_periods(frame)].tolist())
         return np.fromiter(ids, np.int64)
 
-    def _period_frames(self) -> Iterator[Frame]:
-        """Yield the ended periods in the time range that may belong to a row of the page."""
-        for frame in self._ended_periods(self._query.from_ms, self._to_ms):
+    def _earlier_periods_in_range(self) -> Iterator[Frame]:
+        """Yield the earlier periods that overlap the query's time range and may belong to a row of the page."""
+        for frame in self._scan_period_table(self._query.from_ms, self._to_ms):
             yield frame.take(self._overlaps(frame.columns[SINCE], frame.columns["ended_ms"]))
 
-    def _ended_periods(self, from_ms: int, to_ms: int) -> Iterator[Frame]:
-        """Yield the frames that may have such periods for any time range."""
+    def _scan_period_table(self, from_ms: int, to_ms: int) -> Iterator[Frame]:
+        """Yield the frames of earlier periods that may overlap some time range, without filtering their rows."""
         writer = self._reader.fold.writer
         query = replace(self._query, from_ms=from_ms)
         stored = (
             Frame.unpack(writer.store.get(chunk))
-            for chunk in _chunks(self._reader, HISTORY_PERIODS, query, to_ms)
+            for chunk in _chunks_newest_first(self._reader, HISTORY_PERIODS, query, to_ms)
             if chunk.high_index >= self.lowest_index
         )
         for frame in filter(len, chain([writer.periods_frame()], stored)):
@@ -268,13 +323,13 @@ class _Page:
             yield frame
 
     def _read_earlier_periods(self) -> defaultdict[int, list[HeldPeriod]]:
-        """Return the rows' ended periods by allocation ID. Shorten the page if they are too many."""
+        """Return the rows' earlier periods by allocation ID. Shorten the page if they are too many."""
         earlier: defaultdict[int, list[HeldPeriod]] = defaultdict(list)
         ids = [row.allocation_id for row in self.rows if row.periods[-1].start_ms > row.granted_ms]
-        for frame in self._period_frames() if ids else ():
+        for frame in self._earlier_periods_in_range() if ids else ():
             is_on_page = frame.columns["index"] >= self.lowest_index
             found = frame.take(is_on_page & np.isin(frame.columns["allocation_id"], ids))
-            periods = decode_periods(found, self._select(found))
+            periods = decode_periods(found, self._match_periods(found))
             for allocation_id, period in zip(found.decode("allocation_id"), periods, strict=True):
                 earlier[allocation_id].append(period)
             if sum(map(len, earlier.values())) > PAGE_PERIODS_MAX:
@@ -282,6 +337,7 @@ class _Page:
         return earlier
 
     def _shorten(self, earlier: dict[int, list[HeldPeriod]]) -> None:
+        """Leave the rows beyond `PAGE_PERIODS_MAX` for the next page, and remove their periods from `earlier`."""
         count = 0
         for row in self.rows:
             count += len(earlier.get(row.allocation_id, ()))
@@ -294,6 +350,7 @@ class _Page:
 
 
 def _decode_rows(frame: Frame, is_selected: Array) -> Iterator[HistoryRow]:
+    """Yield a frame's rows, each with its last period. `is_selected` says which of those match the query."""
     # Rows written before 0.10.0 lack the fields that have defaults.
     columns = [frame.decode(each.name) for each in fields(HistoryRow) if each.name in frame.columns]
     rows = map(HistoryRow, *columns)

@@ -170,7 +170,7 @@ def _build_waiting_part(state: State, group: Group, queued: Queued) -> FleetPart
         return None
     claimed = _claimed(state, group, queued)
     room = _count_room(group, demand, claimed)
-    left = overruns.count_left(state, group, queued.priority)
+    left = overruns.drawable_by_kind(state, group, queued.priority)
     total = min([sum(room.values()), *_counts_beside_overruns(left, demand, claimed)])
     if total < members:
         return None
