@@ -137,10 +137,10 @@ class Claims:
     def has_lapsed(self, pod: Pod) -> bool:
         return self._lapsed.get(pod.key) == pod.allocation_id
 
-    def is_payer(self, pod: Pod, claim: str) -> bool:
+    def is_charged_pod(self, pod: Pod, claim: str) -> bool:
         return claim in self._payers and self._payers[claim].key == pod.key
 
-    def has_managed_payer(self, claim: str) -> bool:
+    def is_charged_to_managed_pod(self, claim: str) -> bool:
         return claim in self._payers and self._payers[claim].is_managed
 
     def users(self, claim: str) -> list[Pod]:
@@ -149,7 +149,7 @@ class Claims:
     def has_gpus(self, pod: Pod, reference: ClaimReference) -> bool:
         """Return whether one of a pod's claims takes GPUs, whichever pod is charged for them."""
         charge = self._measure(pod, reference, ())
-        return bool(charge.resources[GPU] or charge.relies_on_payer)
+        return bool(charge.resources[GPU] or charge.relies_on_charged_pod)
 
     def measure_unallocated(self, pod: Pod) -> Charge:
         """Return the charge of a pod's named claims that have no node yet, whichever pod pays it."""
@@ -282,7 +282,7 @@ class Claims:
             # That pod still takes the GPUs from their node, but no quota is charged for them.
             charge = replace(charge, requests=Counter())
         elif other_payer and not other_payer.is_waiting:
-            return Charge(is_uncertain=True, relies_on_payer=True)
+            return Charge(is_uncertain=True, relies_on_charged_pod=True)
         if reference.claim in paid:
             return UNCERTAIN
         # It must run wherever the payer does, so only the payer may preempt.

@@ -36,7 +36,7 @@ class Charge:
         is_uncertain: Whether a node with enough free GPUs may still be of no use.
         is_selective: Whether kube-scheduler may insist on another model than the granted one.
         has_uncharged: Whether they ask for devices that are not counted.
-        relies_on_payer: Whether one of them is free only because an admitted pod is charged for it.
+        relies_on_charged_pod: Whether one of them is free only because an admitted pod is charged for it.
         awaits_claim: Whether Kubernetes has yet to create one of them from its template.
         problem: Why the pod cannot start with them, such as a missing object, or "".
     """
@@ -49,7 +49,7 @@ class Charge:
     is_uncertain: bool = False
     is_selective: bool = False
     has_uncharged: bool = False
-    relies_on_payer: bool = False
+    relies_on_charged_pod: bool = False
     awaits_claim: bool = False
     problem: str = ""
 
@@ -70,7 +70,7 @@ class Charge:
             is_uncertain=self.is_uncertain or other.is_uncertain or is_mixed,
             is_selective=self.is_selective or other.is_selective or is_mixed,
             has_uncharged=self.has_uncharged or other.has_uncharged,
-            relies_on_payer=self.relies_on_payer or other.relies_on_payer,
+            relies_on_charged_pod=self.relies_on_charged_pod or other.relies_on_charged_pod,
             awaits_claim=self.awaits_claim or other.awaits_claim,
             problem=self.problem or other.problem,
         )

@@ -85,7 +85,7 @@ def pod_agent(namespace: str, name: str, uid: str) -> str:
     return f"pod/{namespace}/{name[:POD_NAME_MAX]}/{uid}"
 
 
-def supplement_agent(namespace: str, name: str, uid: str) -> str:
+def second_allocation_agent(namespace: str, name: str, uid: str) -> str:
     """Return the agent for the GPUs that a pod's own allocation cannot hold. It matches no pod."""
     return pod_agent(namespace, name, f"{uid}-gpus")
 

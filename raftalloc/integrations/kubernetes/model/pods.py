@@ -206,8 +206,8 @@ class Pod:
         return f"{self.namespace}/{self.name}"
 
     @property
-    def supplement_agent(self) -> str:
-        return naming.supplement_agent(self.namespace, self.name, self.uid)
+    def second_allocation_agent(self) -> str:
+        return naming.second_allocation_agent(self.namespace, self.name, self.uid)
 
     @property
     def rank(self) -> int:

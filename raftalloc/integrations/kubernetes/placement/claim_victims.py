@@ -25,7 +25,7 @@ def find_pod_to_evict(view: View, holder: Allocation) -> Pod | None:
     """Return the pod that must leave with a preempted or migrating holder, which no pod owns.
 
     A former payer's allocation may have a lower priority than the pod that now depends on it. If the result
-    is None, it is released instead, and the pod gets a supplement with its own priority.
+    is None, it is released instead, and the pod gets a second allocation with its own priority.
     """
     pod = view.allocations.retained.get(holder.id)
     is_owned = holder.id in view.occupancy.pods_by_allocation
@@ -33,7 +33,7 @@ def find_pod_to_evict(view: View, holder: Allocation) -> Pod | None:
         return None
     preemptor = view.allocations.get(holder.preemptor_id)
     is_outranked = preemptor is not None and is_outranked_by(view, pod, preemptor)
-    return pod if is_outranked or holder.agent_id == pod.supplement_agent else None
+    return pod if is_outranked or holder.agent_id == pod.second_allocation_agent else None
 
 
 def is_outranked_by(view: View, pod: Pod, preemptor: Allocation) -> bool:

@@ -98,7 +98,7 @@ class ClaimCharger:
         Returns:
             False if its grant left out a claim's GPUs, and the pod that was charged for those has since left.
         """
-        if not pod.charge.relies_on_payer:  # No other pod is charged for its claims.
+        if not pod.charge.relies_on_charged_pod:  # No other pod is charged for its claims.
             return True
         current = self._view.pods.items.get(pod.key)
         if current is None or current.charge.resources[GPU] > pod.charge.resources[GPU]:
@@ -283,7 +283,7 @@ class ClaimCharger:
         current = view.pods.items.get(pod.key)
         if current is None or current.charge != pod.charge:
             return rejection  # Another pod may be charged for its claims now. `_charge` runs again.
-        second_agent = pod.supplement_agent
+        second_agent = pod.second_allocation_agent
         others = [each for each in covering if each.agent_id != second_agent]
         uncovered_gpus = missing_gpus - self.ledger.count_covered_gpus(pod, others)
         if uncovered_gpus <= 0:

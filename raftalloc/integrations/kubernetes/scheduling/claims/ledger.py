@@ -174,7 +174,7 @@ class ClaimLedger:
         others = [each for each in view.pods.items.values() if each.uid != pod.uid]
         agents = {each.group for each in others if each.gated}
         for other in (each for each in others if not each.has_succeeded):
-            agents |= {other.agent, other.supplement_agent}  # Its own and its second allocation.
+            agents |= {other.agent, other.second_allocation_agent}
         agents.update(job.pod.group for job in view.jobs.cache.items.values() if job.is_suspended)
         return [draw for draw in draws if draw.agent_id not in agents]
 
@@ -203,12 +203,14 @@ class ClaimLedger:
         The GPUs of the latter are subtracted from their node instead.
         """
         for claim in (reference.claim for reference in pod.claims):
-            if not self._view.claims.has_managed_payer(claim):
+            if not self._view.claims.is_charged_to_managed_pod(claim):
                 self._covering_ids.pop(claim, None)
 
     def _claims_charged_to(self, pod: Pod) -> list[str]:
         return [
-            claim for claim in sorted(gpu_claims(pod)) if self._view.claims.is_payer(pod, claim)
+            claim
+            for claim in sorted(gpu_claims(pod))
+            if self._view.claims.is_charged_pod(pod, claim)
         ]
 
     def _update_retained(self, changed_pod: Pod) -> None:
@@ -226,7 +228,7 @@ class ClaimLedger:
 
 def shared_claims(pod: Pod) -> set[str]:
     """Return the keys of the claims that a pod names, which other pods may share. Return none if it uses no GPU."""
-    if not (pod.charge.resources[GPU] or pod.charge.relies_on_payer):
+    if not (pod.charge.resources[GPU] or pod.charge.relies_on_charged_pod):
         return set()
     return {reference.claim for reference in pod.claims if not reference.template}
 

@@ -39,13 +39,13 @@ async def get_or_request(
     Raises:
         Rejected: The request was refused.
     """
-    for existing in await view.allocations.read(pod.supplement_agent):
+    for existing in await view.allocations.read(pod.second_allocation_agent):
         if not existing.replaces_id:
             return existing
     with suppress(Rejected):
         return await _allocate(view, _build_ordinary_request(view, pod, gpus, node))
     if may_exceed_quota:
-        return await _allocate(view, build_smallest_request(view, pod, pod.supplement_agent))
+        return await _allocate(view, build_smallest_request(view, pod, pod.second_allocation_agent))
     # The reservation that had the GPUs may be on another node.
     return await _allocate(view, _build_ordinary_request(view, pod, gpus))
 
@@ -91,7 +91,7 @@ async def _charge_quota_alone(view: View, second: Allocation, amounts: dict[str,
 
 def _build_ordinary_request(view: View, pod: Pod, gpus: int, node: str = "") -> AllocateRequest:
     """Return a request that needs free GPUs and quota, and so can draw from a reservation."""
-    request = build_smallest_request(view, pod, pod.supplement_agent)
+    request = build_smallest_request(view, pod, pod.second_allocation_agent)
     request.resources[GPU] = gpus
     request.duration_ms = 0  # The pod's may outlast the reservation.
     request.terms.unplaced = False

@@ -35,7 +35,7 @@ class SharedDraws:
 
     def is_duplicate(self, pod: Pod, grant: Allocation) -> bool:
         """Return whether a grant has GPUs that a pod no longer needs, and a draw would have to give up."""
-        is_oversized = pod.charge.relies_on_payer and has_surplus_gpus(pod, grant)
+        is_oversized = pod.charge.relies_on_charged_pod and has_surplus_gpus(pod, grant)
         return is_oversized and _has_draw(grant, *self._find_other_grants(pod))
 
     def try_start(self, pairs: Sequence[tuple[Pod, Allocation]]) -> bool:

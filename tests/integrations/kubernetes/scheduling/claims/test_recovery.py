@@ -16,7 +16,7 @@ CHARGED_POD = Mock(
     node="node",
     agent="charged",
     gated=None,
-    charge=Charge(relies_on_payer=True),
+    charge=Charge(relies_on_charged_pod=True),
     claims=[Mock(ClaimReference, claim=CLAIM, template="")],
 )
 SINGLE = {"resources": {"gpu": 1000}, "waiting_count": 1}
