@@ -1,7 +1,18 @@
 """Allocate CPU, memory, GPUs and API quota to agents and workflows, replicated with Raft.
 
-The names exported here are the public Python API; start with `ResourceManager`. They are imported
-lazily, so that the daemon and the store process load only the modules they need.
+Start with `SyncResourceManager`, or with `ResourceManager` under asyncio.
+Both use your cluster, or run a replica in this process if there is none.
+
+Example:
+    from raftalloc import SyncResourceManager
+
+    with SyncResourceManager() as manager:
+        manager.start_resource_tracking()  # Offer this machine.
+        with manager.acquire(cpu=1, local=True, wait="1m") as allocation:
+            print("holding one core of", allocation.node_id)
+
+The names exported here are the public Python API. They are imported lazily,
+so that the daemon and the store process load only the modules they need.
 """
 
 from __future__ import annotations

@@ -25,6 +25,8 @@ _SHOWN_BOUND_MAX: Final = 10**9
 """A larger bound only keeps a number within its field."""
 _PHRASE: Final = re.compile(r"""(?<!\w)([`"']).+?\1|(Default:|Minimum:|Range: \S+ to) \S+""")
 _NO_BREAK: Final = "\xa0"
+EXAMPLES_HEADING: Final = "\n\nExamples:\n"
+"""Starts the last paragraph of a command's docstring. Its lines must fit in 80 columns."""
 
 
 def install(command: Any) -> None:
@@ -62,6 +64,13 @@ def describe(parameter: Any, quote: str = "") -> str:
     if parameter.envvar:
         notes.append(f"Environment: {quote}{parameter.envvar}{quote}.")
     return " ".join(notes)
+
+
+def common_options(command: Any) -> list[Any]:
+    """Return the options that a command's examples use, in order of first use."""
+    words = (command.help or "").partition(EXAMPLES_HEADING)[2].split()
+    by_flag = {flag: each for each in command.params for flag in each.opts if flag[0] == "-"}
+    return list(dict.fromkeys(by_flag[word] for word in words if word in by_flag))
 
 
 def _bounds(parameter: Any) -> tuple[float, float | None]:
@@ -114,9 +123,10 @@ def _print_help(command: Any, context: Any, _formatter: Any) -> None:
 
 
 def _parameter_sections(command: Any, context: Any) -> dict[str, dict[str, str]]:
-    sections: dict[str, dict[str, str]] = {"Arguments": {}, "Options": {}}
+    common = {format_syntax(option): describe(option) for option in common_options(command)}
+    sections = {"Arguments": {}, "Common options": common, "Options": {}}
     for parameter in command.get_params(context):
-        if not parameter.hidden:
+        if not (parameter.hidden or format_syntax(parameter) in common):
             title = parameter.rich_help_panel or f"{parameter.param_type_name.title()}s"
             sections.setdefault(title, {})[format_syntax(parameter)] = describe(parameter)
     return sections

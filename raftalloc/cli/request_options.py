@@ -60,7 +60,8 @@ class RequestOptions:
         str,
         typer.Option(
             "--type",
-            help="Agent type whose quota is charged. Default: the agent ID without its numeric suffix.",
+            help="Agent type whose quota is charged. Default: the longest quota name that begins the "
+            "agent ID, such as risk for risk_eu_west, or else the ID without an ending such as _01.",
             rich_help_panel=_PANEL,
         ),
     ] = ""
@@ -178,8 +179,9 @@ class RequestOptions:
         typer.Option(
             metavar="TERM",
             help="Placement rule, such as label:app=web, tolerate:gpu=yes, spread:zone:app=web, "
-            "near:rack:app=db, away:rack:app=db, else:gpu=2;T4, scorer:fgd=2, min:3 or "
-            "layout:pack:zone; repeatable.",
+            "near:rack:app=db, away:rack:app=db, 'else:gpu=2;T4', scorer:fgd=2, min:3 or "
+            "layout:pack:zone; repeatable. `exclusive` rejects the request if its agent already "
+            "has an allocation or a pending exclusive request.",
             rich_help_panel=_PANEL,
         ),
     ] = None

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from functools import lru_cache
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.pinning import (
@@ -48,6 +49,8 @@ _OWN_OPTIONS: Final = ("local", "node_id", "pool", "provider", "cancel_on_loss",
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None), Priority})
 _PROGRAM_LENGTH_MAX: Final = 48
 _OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
+
+Method = TypeVar("Method", bound=Callable[..., object])
 
 _log = logging.getLogger(__name__)
 
@@ -88,6 +91,24 @@ class AcquireOptions(TypedDict, total=False):
     pool: str | None
     provider: str | Sequence[str] | None
     cancel_on_loss: bool
+
+
+def show_keywords(acquire: Method) -> Method:
+    """Name the options in the signature that `help` prints. Editors read the overloads instead.
+
+    Passing a default equals omitting it. Amounts have no such value, so they stay in `**options`.
+    """
+    signature = inspect.signature(acquire)
+    *positional, options = signature.parameters.values()
+    defaults = dict.fromkeys(("wait", "local", *_REQUEST_FIELDS, *_OWN_OPTIONS), None)
+    keywords = (
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+        for name, default in (defaults | {"local": False, "cancel_on_loss": False}).items()
+        if name not in signature.parameters
+    )
+    parameters = [*positional, *keywords, options.replace(annotation="Amount")]
+    vars(acquire)["__signature__"] = signature.replace(parameters=parameters)
+    return acquire
 
 
 def build_message(resources: object, options: Mapping[str, Any]) -> allocator_pb2.AllocateRequest:

@@ -33,6 +33,7 @@ from raftalloc.manager.acquire_options import (
     build_message,
     check_pins,
     default_agent_id,
+    show_keywords,
     warn_of_ignored_constraints,
 )
 from raftalloc.manager.base import ManagerBase
@@ -75,6 +76,7 @@ class AllocationMixin(ManagerBase):
         **options: Unpack[AcquireOptions],
     ) -> PendingAllocation: ...
 
+    @show_keywords
     def acquire(
         self, resources: Mapping[str, Amount] | ResourceRequest | None = None, **options: Any
     ) -> PendingAllocation:

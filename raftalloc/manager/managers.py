@@ -27,7 +27,7 @@ from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
-from raftalloc.manager.acquire_options import AcquireOptions
+from raftalloc.manager.acquire_options import AcquireOptions, show_keywords
 from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.analytics import AnalyticsMixin
 from raftalloc.manager.audit import AuditMixin
@@ -75,6 +75,14 @@ class ResourceManager(
     SetupMixin,
 ):
     """Allocate resources and manage nodes, pools, quotas, rate limits and reservations.
+
+    Most programs need only five methods:
+
+    - `acquire` holds resources during an `async with` block.
+    - `requires` is a decorator that holds them during each call.
+    - `rate_limiter` keeps API calls within rate limits and budgets.
+    - `register_node` adds a machine, or a provider such as a database.
+    - `set_quota` limits what a team's agents may hold and spend.
 
     The manager connects on first use. Use `async with`, or call `close` when done. Any number of
     tasks may share it. RPCs without a method here are available through `client`. A manager of a
@@ -154,6 +162,14 @@ def _blocking_reservation(
 
 class SyncResourceManager:
     """A `ResourceManager` for code without an event loop.
+
+    Most programs need only five methods:
+
+    - `acquire` holds resources during a `with` block.
+    - `requires` is a decorator that holds them during each call.
+    - `rate_limiter` keeps API calls within rate limits and budgets.
+    - `register_node` adds a machine, or a provider such as a database.
+    - `set_quota` limits what a team's agents may hold and spend.
 
     Methods block, with the same arguments, units and errors as their asynchronous versions. It
     connects on first use. Use `with`, or call `close` when done. Threads may share an instance.
@@ -309,10 +325,45 @@ class SyncResourceManager:
         **options: Unpack[AcquireOptions],
     ) -> SyncAllocation: ...
 
+    @show_keywords
     def acquire(
         self, resources: Mapping[str, Amount] | ResourceRequest | None = None, **options: Any
     ) -> SyncAllocation:
-        """Hold resources under a lease, for use in `with`. See `ResourceManager.acquire`."""
+        """Hold resources under a lease. Use in `with`, or call `release` later.
+
+        A background thread renews the lease, so it expires if the process dies.
+        `ResourceManager.acquire` and `ResourceRequest` describe the other keywords.
+
+        Example:
+            with manager.acquire(cpu=4, memory="8Gi", local=True, wait="10m"):
+                train()
+
+        Args:
+            resources: Amounts by kind, for kinds such as "api_quota.openai" that
+                cannot be keywords; or a whole request.
+            **options: Amounts by kind, such as `cpu=4` (cores), `memory=8` (GB),
+                `gpu=1` or `db_connections=1`, and the keywords below.
+
+        Keyword Args:
+            wait: Duration to wait for the grant, or True for no limit. By
+                default, the request does not wait.
+            local: Use this machine's node. By default, any node may be chosen.
+            agent_id: The holder. Defaults to `python-train` in `train.py`.
+            agent_type: Quota to charge. By default, derived from `agent_id`.
+            workflow_id: Workflow to attribute the usage to.
+            priority: "low", "medium" (the default), "high" or "critical".
+            duration: Maximum lifetime of the allocation.
+            gpu_models: Acceptable GPU models, such as `["A100"]`.
+            constraints: Required node attributes, such as `{"zone": "eu"}`.
+            on_notice: A function that receives the allocation, in another
+                thread, when it gets a preemption notice.
+
+        Returns:
+            The granted allocation.
+
+        Raises:
+            Rejected: The request was not granted in full. Nothing is held.
+        """
         if inspect.iscoroutinefunction(on_notice := options.get("on_notice")):
             raise InvalidRequest("on_notice", "is async, but the manager blocks", "use a plain def")
         if callable(on_notice):  # On the manager's loop, it would hold up lease renewals.
@@ -331,7 +382,10 @@ class SyncResourceManager:
         agent_id: str | None = None,
         **options: Unpack[AcquireOptions],
     ) -> Requirement:
-        """Return a decorator that acquires for each call. See `ResourceManager.requires`."""
+        """Return a decorator that acquires for each call. See `ResourceManager.requires`.
+
+        It takes the arguments of `acquire`, except `idempotency_key` and `on_notice`.
+        """
         return self.asynchronous.requires(resources, agent_id=agent_id, **options)
 
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import textwrap
 from collections import Counter
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -80,12 +81,20 @@ def parameter_row(parameter: Any) -> Row:
     return f"`{help_page.format_syntax(parameter)}`", help_page.describe(parameter, quote="`")
 
 
+def listed_parameters(command: Any) -> list[Any]:
+    """Return the visible parameters. A command with examples starts as its help does."""
+    first = help_page.common_options(command)
+    if first:
+        first = [each for each in command.params if each.param_type_name == "argument"] + first
+    return [each for each in dict.fromkeys([*first, *command.params]) if not each.hidden]
+
+
 def cli_page() -> Iterator[str]:
     """Yield the command reference, describing shared options once."""
     every_command = dict(walk_commands(load_all()))
     commands = {name: command for name, command in every_command.items() if not command.hidden}
     rows = {
-        name: [parameter_row(parameter) for parameter in command.params if not parameter.hidden]
+        name: [parameter_row(parameter) for parameter in listed_parameters(command)]
         for name, command in commands.items()
     }
     uses = Counter(row for own in rows.values() for row in own if row[0].startswith("`-"))
@@ -101,7 +110,10 @@ def cli_page() -> Iterator[str]:
     yield table(("Option", "Description"), shared_rows)
     for name, command in commands.items():
         yield f"{'###' if ' ' in name else '##'} raftalloc {name}"
-        yield from paragraphs(command.help or "")
+        description, _, examples = (command.help or "").partition(help_page.EXAMPLES_HEADING)
+        yield from paragraphs(description)
+        if examples:
+            yield f"```sh\n{textwrap.dedent(examples)}\n```"
         yield from paragraphs(command.epilog or "")
         yield table(("Parameter", "Description"), (r for r in rows[name] if r not in shared_rows))
         if flags := [row[0].strip("`") for row in rows[name] if row in shared_rows]:

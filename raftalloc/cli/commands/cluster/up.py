@@ -127,6 +127,12 @@ def up(
 
     If the cluster has this machine's GPUs, it is kept informed of the cards
     that are in use without an allocation, and grants those last.
+
+    Examples:
+      # Start one replica in the background, and offer this machine to it
+      raftalloc up --detach --register --replicas 1
+      # Start the same cluster again, as after a reboot
+      raftalloc up --detach
     """
     require_complete("starting a cluster")
     drop_client_variables()

@@ -157,6 +157,12 @@ def register(
     to 0 to remove it. --gpu, --attribute, --taint and --soft-taint replace their
     earlier values, and `none` clears them. Discovered attributes are kept, and
     discovery never changes a value that you set here.
+
+    Examples:
+      # A machine with four A100s, which requests can select by its zone
+      raftalloc node register gpu-1 cpu=32 memory=256 --gpu A100:4 -a zone=eu
+      # A database whose 100 connections all nodes share
+      raftalloc node register postgres db_connections=100 --provider
     """
     devices = arguments.parse_devices(device if device and device != NONE else [])
     request = fleet_pb2.RegisterNodeRequest(

@@ -116,10 +116,17 @@ def proxy(
     ] = 0.0,
     http: ProbeAddress = None,
 ) -> None:
-    """Apply rate limits and budgets to HTTP calls from any language.
+    r"""Apply rate limits and budgets to HTTP calls from any language.
 
     Callers change their base URL, and use a raftalloc token as their API key. The proxy adds the
     provider's key. It keeps no state, and several can run side by side.
+
+    Examples:
+      # Serve OpenAI at http://127.0.0.1:8080/openai, with the key in a variable
+      raftalloc proxy openai=https://api.openai.com \
+        --api-key-env openai=OPENAI_API_KEY
+      # Serve a local model that needs no key, under the rate limit llama
+      raftalloc proxy llama=http://127.0.0.1:8000 --port 8081
     """
     configured = parse_upstreams(
         upstreams or (),

@@ -112,6 +112,14 @@ def set_limit(
 
     Settings that you omit return to their defaults, except for --nested.
     Replacing a limit does not refill it.
+
+    Examples:
+      # Share the rate limits of one account among all callers
+      raftalloc limit set openai requests=600/min tokens=200000/min
+      # Let the agents of research make at most 100 of those calls a minute
+      raftalloc limit set openai requests=100/min --quota research
+      # Let each agent have at most four calls in flight
+      raftalloc limit set openai concurrency=4 --each-agent
     """
     reject_resource_limits(name, rates, "rates")
     by_dimension: dict[str, Any] = {}

@@ -121,13 +121,21 @@ def set_quota(
 ) -> None:
     """Create or change a quota.
 
-    Each setting you pass is replaced in full; the others are unchanged. A name
-    alone creates a quota group with no limits. To change one limit and keep
-    the rest, use `quota update`.
+    Each setting you pass is replaced in full; the others are unchanged. `none`
+    clears --budget or --nominal. A name alone creates a quota group with no
+    limits. To change one limit and keep the rest, use `quota update`.
 
     Budgets and their enforcement, the weight, --refuse-unknown and a limit of 0
     also apply to LLM calls and rate limiters. The other settings apply only to
     allocations; limit calls with `limit set --quota`.
+
+    Examples:
+      # Let the agents of research hold at most 32 cores and 4 GPUs together
+      raftalloc quota set research cpu=32 gpu=4
+      # Let them spend 500 a month, at the prices that you have set
+      raftalloc quota set research --budget cost=500/month
+      # Guarantee vision 2 GPUs, and give it twice the default fair share
+      raftalloc quota set vision --nominal gpu=2 --weight 2
     """
     settings = options.collect_settings(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")

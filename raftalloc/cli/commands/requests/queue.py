@@ -160,7 +160,16 @@ class QueueOptions:
 @app.command("set")
 @cluster_command
 def set_queue(connection: Connection, options: QueueOptions) -> None:
-    """Change the queue settings, keeping those you omit."""
+    """Change the queue settings, keeping those you omit.
+
+    Examples:
+      # Serve requests in order of arrival
+      raftalloc queue set --order fifo
+      # Let higher priorities preempt running work, with two minutes of notice
+      raftalloc queue set --preemption lower_priority --grace 2m
+      # Take back guaranteed resources from the quotas that borrowed them
+      raftalloc queue set --reclaim own
+    """
     response = connection.call(lambda client: client.queue.set_queue(options.to_request()))
     connection.show(response, lambda: _print_settings(response.settings))
 

@@ -151,6 +151,14 @@ def run(
 
     Exits with the command's exit code, 128+N if signal N ended it, 126 if it
     cannot be run, and 127 if it is not found.
+
+    Examples:
+      # Wait up to 10 minutes for two cores and 4 GB of memory
+      raftalloc run cpu=2 memory=4 --wait 10m -- python train.py
+      # Run on an A100, for at most 8 hours
+      raftalloc run gpu=1 --gpu-model A100 --duration 8h -- python train.py
+      # Charge the quota research, and go ahead of ordinary work
+      raftalloc run cpu=1 --type research --priority high -- python report.py
     """
     if "--" not in words:  # The command's options would have been taken for those of `run`.
         raise InvalidRequest("COMMAND", "must follow --", _EXAMPLE)

@@ -63,6 +63,12 @@ def submit(
     request in the queue.
 
     To test a request without submitting it, use `raftalloc explain`.
+
+    Examples:
+      # Hold four cores and 8 GB of memory for an hour
+      raftalloc submit cpu=4 memory=8 --agent analyzer_01 --duration 1h
+      # Wait up to 10 minutes for an A100, then hold it for two hours
+      raftalloc submit gpu=1 --gpu-model A100 --wait 10m --follow --duration 2h
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")

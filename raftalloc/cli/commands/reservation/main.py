@@ -92,6 +92,14 @@ def create(connection: Connection, options: ReservationOptions) -> None:
     While a window is open, allocate from it with `raftalloc submit
     --reservation ID|NAME`. Requests of the quotas in --shared-with, or of the --type
     of a standing reservation, draw from it without the ID.
+
+    Examples:
+      # Two GPUs for three hours, starting in an hour
+      raftalloc reservation create training gpu=2 --start +1h --duration 3h
+      # Eight cores for an hour, at 02:00 UTC every day
+      raftalloc reservation create backup cpu=8 --cron "0 2 * * *" --duration 1h
+      # Four cores that are always kept for the agents of support
+      raftalloc reservation create chat cpu=4 --standing --type support
     """
 
     async def call(client: Client) -> reservations_pb2.ReserveResponse:
