@@ -9,10 +9,11 @@ Suppose that a team has a limit of 6 CPUs and an unused reservation of 4. `Rebin
 makes 7. That is 1 over the limit, so the team can draw only 3 of its 4 reserved CPUs.
 
 This is the rule `overruns_count_as_draws`. The reduction is at most the size of the team's allocations that
-`Rebind` has flagged with `exceeds_quota`. So other teams' work takes nothing from a reservation. Nor does a
-lowered limit, in a quota without flagged allocations.
+`Rebind` has flagged with `exceeds_quota`. So other teams' work takes nothing from a reservation. Lowering
+a limit does not by itself reduce a draw either.
 
-Quotas are identified by row and resource kinds by column. A `Group` is the reservations that were booked together.
+A quota is a row number, and a resource kind is a column number.
+A `Group` is the reservations that were booked together.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ Suppose that the pods `trainer`, `evaluator` and `exporter` name the same claim 
    `trainer` is granted first and is charged for the claim. The others then need only their CPU and memory.
 2. `trainer` finishes. The controller adds the GPU to the allocation of `evaluator`, even beyond the quota,
    and only then releases that of `trainer`. So the GPU never looks free.
-3. Step 2 is not always possible, as when the GPU was drawn from a reservation. The allocation of `trainer` then
-   outlives its pod and shrinks to the GPU. It keeps its own priority and duration, and is released once another
+3. Step 2 is not always possible, as when the GPU was taken (drawn) from a reservation. The allocation of `trainer`
+   then outlives its pod and shrinks to the GPU. It keeps its own priority and duration, and is released once another
    allocation has the GPU.
 4. An operator terminates the allocation that has the GPU. (A duration or a preemption can end it too.) raftalloc
    at once grants the GPU to `batch`, an unrelated pod. The controller leaves `batch` gated, releases that grant,
@@ -26,5 +26,5 @@ No pod is evicted because its charge has changed. Start with `charging`, which c
     ledger               records which allocation has each claim's GPUs, and which must be kept (step 3)
     recovery             takes back GPUs that were granted while they were in use (step 4)
     second_allocations   requests and resizes a pod's second allocation (step 5)
-    shared_draws         lets only one pod start with the GPU if it is reserved (step 1)
+    shared_draws         keeps two pods from each taking a reserved GPU for the same claim (step 1)
 """

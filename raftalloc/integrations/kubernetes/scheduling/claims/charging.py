@@ -327,7 +327,7 @@ class ClaimCharger:
             with suppress(Forbidden, InvalidRequest, Rejected):
                 await rebind(self._view, allocation, pod.node)
                 is_unplaced = False
-        # A draw must keep some of a reserved kind, so no kind of the node is dropped.
+        # Keep one unit of each node resource, because a draw that gives up all reserved kinds is rejected.
         amounts = {kind: 1 for kind in allocation.resources if not is_provided(kind)}
         amounts[GPU] = self.ledger.retained_gpus(allocation)
         if amounts[GPU] and amounts != dict(allocation.resources):

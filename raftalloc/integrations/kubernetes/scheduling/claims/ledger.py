@@ -34,7 +34,7 @@ class FailedResize:
 
     Attributes:
         missing_gpus: The GPUs that its allocation lacks.
-        rejection: Why no other allocation covers some of those on their node, or "" if all are covered.
+        rejection: Why the missing GPUs are not covered, or "" if another allocation covers them.
         tried_at: The event loop time of the attempt.
     """
 
@@ -77,7 +77,7 @@ class ClaimLedger:
         return set(ids) - {charged_pod.allocation_id}
 
     def count_covered_gpus(self, charged_pod: Pod, allocations: Iterable[Allocation]) -> int:
-        """Return the GPUs that some allocations, other than its own, have for the claims charged to a pod."""
+        """Return the GPUs that the given allocations have for a pod's claims, leaving out the pod's own."""
         return sum(self._count_covered_by(charged_pod, allocation) for allocation in allocations)
 
     def _count_covered_by(self, charged_pod: Pod, allocation: Allocation) -> int:
@@ -120,7 +120,8 @@ class ClaimLedger:
     def record_second_allocation(self, charged_pod: Pod, second_id: int) -> None:
         """Record that a pod's second allocation covers those of its claims that no other allocation does.
 
-        If those claims have no GPUs, another allocation is too small, so the second is recorded for all claims.
+        If every claim with GPUs is already covered, the second allocation makes up for one that is too small.
+        It is then recorded for all claims.
         """
         claims = self._claims_charged_to(charged_pod)
         rest = [claim for claim in claims if self._covering_ids.get(claim, second_id) == second_id]
@@ -146,7 +147,7 @@ class ClaimLedger:
     def adopt_unused_draws(self, charged_pod: Pod) -> None:
         """After a restart, let unused draws from reservations on a pod's node cover its unrecorded claims.
 
-        They may have done so before. To release them and draw again could fail, as on a cordoned node.
+        They may have covered the claims before. To release them and draw again could fail, as on a cordoned node.
         """
         claims = self._unrecorded_claims(charged_pod)
         draws = self._find_unused_draws(charged_pod) if claims and charged_pod.node else []
@@ -227,7 +228,7 @@ class ClaimLedger:
 
 
 def shared_claims(pod: Pod) -> set[str]:
-    """Return the keys of the claims that a pod names, which other pods may share. Return none if it uses no GPU."""
+    """Return the keys of the claims that a pod names, which other pods may share. A pod without GPUs has none."""
     if not (pod.charge.resources[GPU] or pod.charge.relies_on_charged_pod):
         return set()
     return {reference.claim for reference in pod.claims if not reference.template}

@@ -121,7 +121,7 @@ class ClaimRecovery:
     async def _take_gpus_back(self, uncovered: _UncoveredClaims, *, draws_only: bool) -> None:
         """Mark the new GPU grants as unusable, and end those that keep the claims from being charged.
 
-        The next pending request gets what a grant frees, and a whole backlog may do so in turn. So each further
+        Ending a grant gives its GPUs to the next pending request, and so on through a backlog. So each further
         round also cancels the pending GPU requests and gangs of the namespaces that got the GPUs, until a round
         finds no new namespace. No agent submits meanwhile.
         """
