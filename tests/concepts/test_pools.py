@@ -49,9 +49,6 @@ def test_elastic_pool_follows_demand():
 
 
 def test_removing_a_lost_node_ends_work_without_a_lease():
-    """An ordered node is lost while it runs a job without a lease. After the cooldown of 10 minutes, the
-    pool removes the node, and the job ends as `NODE_LOST`.
-    """
     harness = PoolHarness(BURST, waiting(cpu=4000))
     harness.scale("burst")
     (node_id,) = harness.placed()
