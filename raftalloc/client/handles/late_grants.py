@@ -58,13 +58,14 @@ async def release_if_lapsed(client: Client, decision: Decision, deadline: WaitDe
 
 async def try_renew_if_late(client: Client, decision: Decision) -> Decision:
     """Like `renew_if_late`, but in an outage leave the renewal, and any warning, to the handle."""
+    # Estimated first, so that the time spent on a failed renewal counts against the lease.
+    starts = [estimate_lease_start(each) for each in decision.allocations if each.lease_ttl_ms]
     with suppress(Unavailable, OutcomeUnknown):
         decision = await renew_if_late(client, decision, WaitDeadline(client, 0))
     # A replay is also left unrenewed if one of its members has ended.
-    leased = [each for each in decision.allocations if each.lease_ttl_ms]
-    if decision.leased_at is not None or not leased:
+    if decision.leased_at is not None or not starts:
         return decision
-    return replace(decision, leased_at=min(map(estimate_lease_start, leased)))
+    return replace(decision, leased_at=min(starts))
 
 
 def estimate_lease_start(allocation: types_pb2.Allocation) -> float:

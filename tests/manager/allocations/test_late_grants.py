@@ -100,6 +100,22 @@ def test_replay_with_an_ended_member_does_not_count_as_a_new_lease(run, monkeypa
     assert run(late_grants.try_renew_if_late(Mock(), replay)).leased_at == pytest.approx(100 - 18)
 
 
+def test_failed_renewal_of_a_replay_counts_against_its_lease(run, monkeypatch):
+    now = 100
+
+    async def fail_slowly(*_):
+        nonlocal now
+        now += 10
+        raise Unavailable("no leader")
+
+    expired = types_pb2.Allocation(state="STATE_LIVE", lease_ttl_ms=30_000, expires_ms=0)
+    monkeypatch.setattr(late_grants, "loop_time", lambda: now)
+    monkeypatch.setattr(late_grants, "WaitDeadline", Mock())
+    monkeypatch.setattr(late_grants, "renew_if_late", fail_slowly)
+    replay = Decision((expired,), None, 0.0, replayed=True)
+    assert run(late_grants.try_renew_if_late(Mock(), replay)).leased_at + 30 <= now
+
+
 def advance_wall_clock(monkeypatch, seconds):
     clock = Mock(time_ns=lambda: time.time_ns() + seconds * 10**9)
     monkeypatch.setattr(late_grants, "time", clock)
