@@ -31,6 +31,8 @@ class Request:
     lease_seconds: float
     made_at: float
     renewed_at: float
+    """When its wait or any of its grants was last renewed."""
+    wait_renewed_at: float
     decided_at: float
     """When its last member left the queue."""
     waiting_count: int = 0
@@ -150,6 +152,7 @@ class Ledger:
                     command.lease_ttl_ms / 1000,
                     made_at=now,
                     renewed_at=now,
+                    wait_renewed_at=now,
                     decided_at=now,
                 )
             case commands.Renew() | commands.Resize() | commands.Release():
@@ -182,7 +185,8 @@ class Ledger:
                 grant.renewed_at = grant.request.renewed_at = now
                 grant.ends_ms = event.ends_ms
             case events.WaitRenewed():
-                self.requests[event.request_id].renewed_at = now
+                request = self.requests[event.request_id]
+                request.renewed_at = request.wait_renewed_at = now
             case events.Preempting():
                 grant = self.grants[event.allocation_id]
                 grant.noticed_at = min(grant.noticed_at, now)

@@ -74,7 +74,7 @@ class RequestOracle:
             return  # The request lapsed before its caller saw it, and the caller has made another.
         if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
             return  # It may not read the replacement.
-        renewed_at = grant.renewed_at if grant else end.request.renewed_at
+        renewed_at = grant.renewed_at if grant else end.request.wait_renewed_at
         if call.is_resumption and renewed_at < call.entered_at:
             is_timely = call.entered_at + 4 <= self._facts.now and call.process.clock_error >= 0
             if not is_timely or self._facts.has_fault(call.process, renewed_at, self._facts.now):
@@ -133,7 +133,7 @@ class RequestOracle:
     def _check_live_grant(self, grant: Grant) -> None:
         call = grant.call
         is_hidden = call and grant.original and call.process.principal == ALLOCATE_ONLY
-        if not is_hidden:
+        if not (is_hidden or self._was_skipped(grant)):
             self._check_cleanup(call, f"allocation {grant.id}")
         now = self._facts.now
         if grant.lease_seconds and now > (due_at := _latest_expiry(grant)):
@@ -144,6 +144,14 @@ class RequestOracle:
                 self._report(
                     "overstay", f"{grant.id} of {grant.request.agent_id} outlasts its lease"
                 )
+
+    def _was_skipped(self, grant: Grant) -> bool:
+        """Return whether the holder missed two migrations, and so leaves the allocation between them to expire."""
+        if grant.original is None or grant.call is None:
+            return False
+        is_missed = self._facts.has_fault(grant.call.process, grant.granted_at, grant.granted_at)
+        is_skipped = is_missed and grant.has_had_replacement and not grant.client_renewals
+        return is_skipped or self._was_skipped(grant.original)
 
     def _check_cleanup(self, call: Call | None, subject: str) -> None:
         if call is None or call.keeps_grant or call.ended_at == math.inf:
