@@ -134,7 +134,7 @@ def set_quota(
       raftalloc quota set research cpu=32 gpu=4
       # Let them spend 500 a month, at the prices that you have set
       raftalloc quota set research --budget cost=500/month
-      # Guarantee vision 2 GPUs, and give it twice the default fair share
+      # Put vision first in line for 2 GPUs, and double its fair share
       raftalloc quota set vision --nominal gpu=2 --weight 2
     """
     settings = options.collect_settings(rules, limits, parent, weight)

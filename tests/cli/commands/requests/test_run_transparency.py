@@ -433,7 +433,7 @@ class TestGuide:
         )
 
     def test_stopped_sweep_starts_no_more_trials(self, bash, environment, manager, tmp_path):
-        trial = "raftalloc run gpu=2 --wait 1h --workflow lr-0.1 --"
+        trial = "raftalloc run gpu=2 --wait 1h --workflow lr-search --"
         with started(f"{trial} {SAVING} single", tmp_path, environment) as (running, *_):
             waiting = subprocess.Popen(
                 [*trial.split(), "touch", "next"], cwd=tmp_path, env=environment
