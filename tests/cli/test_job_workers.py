@@ -17,6 +17,7 @@ def due_times(monkeypatch):
     monkeypatch.setattr(workers, "_is_worker", lambda pid: pid != PROGRAM)
     monkeypatch.setattr(workers, "_handles_sigterm", lambda pid: pid != POOL_WORKER)
     monkeypatch.setattr(workers.host, "parent_id", lambda _: PROGRAM)
+    monkeypatch.setattr(workers.host, "ancestors", lambda _: [])
     monkeypatch.setattr(workers, "loop_time", lambda: now)
     now = 0.0
 
@@ -41,8 +42,8 @@ def due_times(monkeypatch):
         pytest.param({0: 30}, 5, 15, id="default"),
         pytest.param({0: 1}, 0.25, 0.5, id="no notice"),
         pytest.param({0: 600}, 5, 300, id="long"),
-        pytest.param({0: math.inf, 4: math.inf}, 5, 15, id="repeated kill"),
-        pytest.param({0: math.inf, 1: 6}, 2, 4, id="kill before a short notice"),
+        pytest.param({0: math.inf, 1: math.inf}, 1.75, 5, id="repeated kill"),
+        pytest.param({0: math.inf, 1: 3}, 1.5, 2.5, id="kill before a short notice"),
     ],
 )
 def test_workers_are_signalled_in_time_for_a_save(due_times, grace_periods, rank_s, pool_s):

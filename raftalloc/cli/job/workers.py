@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _EARLY_MAX_S: Final = 5.0
-_DEFAULT_GRACE_S: Final = 30.0
-"""Stands in for the grace period if no SIGKILL is due, as after a plain `kill`."""
+_DEFAULT_GRACE_S: Final = 10.0
+"""Stands in for an unknown grace period, as after a plain `kill`. `docker stop` allows this long."""
 _WORKER_ARGUMENTS: Final = (
     "from multiprocessing.spawn ",
     "from multiprocessing.forkserver ",
@@ -45,7 +45,9 @@ class SparedWorkers:
         """Find the workers among a job's processes. Call it before any of them is signalled."""
         # Read now, because a handler may restore the default action before it saves.
         self._programs = {pid for pid in pids if _handles_sigterm(pid) and _is_python(pid)}
-        self.pids = set(filter(self._has_program, pids))
+        workers = set(filter(self._has_program, pids))
+        # A worker that outlived its subprocess would record an interrupted task as done.
+        self.pids = workers.difference(*(host.ancestors(pid) for pid in pids if pid not in workers))
 
     def limit(self, grace_s: float) -> None:
         """Fit the delays into a grace period that starts now. They never get longer."""

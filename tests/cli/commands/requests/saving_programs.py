@@ -110,6 +110,21 @@ def driver():
     subprocess.run([sys.executable, __file__, "single"], check=True)
 
 
+def run_trial():
+    subprocess.run(["sh", "-c", "touch trial; exec sleep 600"], check=False)
+    save("trial done")
+
+
+def sweep():
+    """A worker that survived its subprocess would record the interrupted trial as done."""
+    worker = multiprocessing.get_context("fork").Process(target=run_trial)
+    worker.start()
+    while not Path("trial").exists():
+        time.sleep(0.02)
+    single()
+    worker.join()
+
+
 def data_loader():
     """Stand in for PyTorch, whose worker has this name and a fatal handler. It runs a decoder."""
     handle_sigterm()

@@ -79,6 +79,7 @@ PROGRAMS = {
 # These do not forward the signal, so without `run` their whole group gets it.
 LAUNCHERS = {
     "shell": f"sh -c '{SAVING} single; true'",
+    "subprocess of a worker": f"{SAVING} sweep",
     "subshell of a trap": f"bash -c 'trap : TERM; ({SAVING} single; echo next >>saved) & wait; wait'",
     "launcher without a handler": f"{SAVING} rank spawn",
     "forking launcher with a handler": f"{SAVING} rank_of_a_handler fork",
