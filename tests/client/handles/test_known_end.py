@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -27,6 +28,7 @@ class Holder:
         self.ends_ms = ends_at and GRANTED_MS + 1000 * ends_at
         self.preempt_ms = 0
         self.cut_off_at = cut_off_at
+        self.reply_delay = 0
         self.renewals = 0
         self.reports = []
         outages = SimpleNamespace(is_client_closed=False)
@@ -68,6 +70,7 @@ class Holder:
             await asyncio.sleep(3600)
         if (allocation := self.describe()).end_reason:
             raise Rejected("ALREADY_ENDED", "allocation 1 has already ended")
+        await asyncio.sleep(self.reply_delay)
         return RenewResponse(allocation=allocation)
 
     async def get(self, _request):
@@ -135,3 +138,31 @@ def test_released_allocation_asks_nothing_at_its_end():
     holder = Holder(ends_at=5)
     assert holder.first_report(4.9) is None
     assert holder.renewals == 0
+
+
+def test_end_that_is_learned_after_it_has_passed_is_asked_about_at_once():
+    holder = Holder(cut_off_at=1)
+    holder.preempt_ms = GRANTED_MS + 3000
+    holder.at(5, holder.receive_state)
+    assert holder.first_report(40) == ("LEASE_UNCONFIRMED", pytest.approx(7, abs=0.1))
+
+
+def ask_before_the_end(reply_delay):
+    """Return a holder that is cut off at its end, after a slow reply to a question from just before."""
+    holder = Holder(ends_at=5, cut_off_at=5)
+    holder.reply_delay = reply_delay
+    holder.tracker.start_renewing = partial(holder.tracker.start_renewing, holder.started_at - 0.6)
+    return holder
+
+
+def test_holder_asks_again_after_a_reply_from_before_the_end():
+    report = ask_before_the_end(reply_delay=1.9).first_report(40)
+    assert report == ("LEASE_UNCONFIRMED", pytest.approx(9.3, abs=0.1))
+
+
+def test_late_reply_from_before_the_end_keeps_the_warning():
+    holder = ask_before_the_end(reply_delay=2.5)
+    warnings = []
+    holder.at(8, lambda: warnings.append(holder.tracker.unconfirmed))
+    holder.first_report(10)
+    assert warnings[0].code == "LEASE_UNCONFIRMED"
