@@ -132,12 +132,15 @@ class HolderOracle:
                 self._report("uninformed", f"{subject} has not learned of it")
         elif code != grant.end_reason and block.process.principal != ALLOCATE_ONLY:
             has_migrated = grant.original or grant.replacement
-            # A restarted replica may not have stored the record yet.
-            is_forgotten = code == "ALREADY_ENDED" and self._facts.outages.overlaps(
-                0, self._facts.now
-            )
-            if not (has_migrated or is_forgotten):
+            is_unspecific = code == "ALREADY_ENDED" and self._may_lack_reason(block, grant)
+            if not (has_migrated or is_unspecific):
                 self._report("false-loss", f"{subject} reports: {member.lost}")
+
+    def _may_lack_reason(self, block: Call, grant: Grant) -> bool:
+        """Return whether the lookup may have failed, or a restarted replica may lack the record."""
+        facts = self._facts
+        is_cut_off = facts.has_fault(block.process, grant.ended_at, facts.now)
+        return is_cut_off or facts.outages.overlaps(0, facts.now)
 
     def _check_reactions(self, block: Call) -> None:
         assert block.handle is not None

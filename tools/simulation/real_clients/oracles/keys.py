@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from raftalloc.client.handles.waiting.deadline import CONGESTED_PAUSE_S_MAX
-from raftalloc.core.model.events import LEASE_EXPIRED
+from raftalloc.core.model.events import DRAINED, LEASE_EXPIRED
 from tools.simulation.real_clients.oracles.base import PROMPT_SECONDS
 from tools.simulation.real_clients.process import ALLOCATE_ONLY
 
@@ -36,7 +36,9 @@ class KeyOracle:
         if "is using request" in error.message and not was_renewed:
             self._report("retry", f"the caller of {agent_id} counts as alive without a renewal")
         only_expired = all(each.end_reasons == {LEASE_EXPIRED} for each in requests)
-        if error.code in ("ALREADY_ENDED", LEASE_EXPIRED) and only_expired:
+        # A drain that overtakes a migration leaves no link to the replacement, so its end is final.
+        is_drained = any(grant.end_reason == DRAINED for each in requests for grant in each.grants)
+        if error.code in ("ALREADY_ENDED", LEASE_EXPIRED) and only_expired and not is_drained:
             self._report("retry", f"{agent_id} never finished, but its retry gets: {error.message}")
         is_final = "outcome stands" in error.message and error.code in ("ALREADY_ENDED", "DEADLINE")
         if is_final and any(

@@ -156,6 +156,8 @@ class RequestOracle:
     def _check_cleanup(self, call: Call | None, subject: str) -> None:
         if call is None or call.keeps_grant or call.ended_at == math.inf:
             return
+        if call.is_in_batch and call.handle is None and call.process.is_closed:
+            return  # As after `allocate_resources`, closing releases no grant of an unfinished batch.
         facts = self._facts
         # Only a running client makes up for a fault.
         is_final = (call.key and call.handle is None) or call.process.is_closed
