@@ -26,7 +26,10 @@ class Periods:
         self._intervals.append((start, start + seconds))
 
     def overlaps(self, start: float, end: float) -> bool:
-        return any(
+        return self.count_within(start, end) > 0
+
+    def count_within(self, start: float, end: float) -> int:
+        return sum(
             first < last and first <= end and start < last for first, last in self._intervals
         )
 

@@ -137,9 +137,10 @@ class RequestOracle:
             self._check_cleanup(call, f"allocation {grant.id}")
         now = self._facts.now
         if grant.lease_seconds and now > (due_at := _latest_expiry(grant)):
-            outage_seconds = self._facts.outages.seconds_within(grant.request.made_at, now)
-            if outage_seconds:  # A new leader counts an outage from the last entry in the log.
-                outage_seconds += grant.lease_seconds
+            outages = self._facts.outages
+            outage_seconds = outages.seconds_within(grant.request.made_at, now)
+            # A new leader counts each outage from the last entry in the log, and adds time to reconnect.
+            outage_seconds += outages.count_within(grant.request.made_at, now) * grant.lease_seconds
             if now > due_at + outage_seconds + SLACK_SECONDS:
                 self._report(
                     "overstay", f"{grant.id} of {grant.request.agent_id} outlasts its lease"
