@@ -61,12 +61,12 @@ _REMEDIES: Final = {
     records.DRAW: "draw from reservation {subject}: submit with reservation_id={subject} (`--reservation`)",
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
     records.UNTHROTTLE: "lower the measured {kind} use of {subject} to {percent:g}%",
-    records.AHEAD: "first cancel or wait out {requests} ahead of it",
-    records.OVERTAKING: "first cancel or wait out {requests} that could overtake it",
+    records.AHEAD: "{requests} ahead of it could take the resources first",
+    records.OVERTAKING: "{requests} could overtake it",
 }
 _SUBJECT_REMEDIES: Final = {
     records.FEWER: "reduce {subject} by {count}",
-    records.AHEAD: "first make room for the waiting {subject} ahead of it ({count})",
+    records.AHEAD: "waiting {subject} are ahead of it ({count})",
 }
 """Wordings that replace those in `_REMEDIES` if the change names a subject, such as `gang_min`."""
 _QUOTA_RULE_REMEDIES: Final = {

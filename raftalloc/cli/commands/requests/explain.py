@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 RANGE_NOT_READY = "not ready yet; try again shortly"
 RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent work"
+_RIVALS = ("AHEAD", "OVERTAKING")
 _WAIT_OUTCOMES = {
     "GRANTED": "was granted",
     "DEADLINE": "never ran: it timed out",
@@ -59,6 +60,12 @@ def explain(
     Pass resources instead of an ID to test a request without submitting it. Use
     --index or --time to query a past state. Exits with 0 if the request fits or
     was granted, otherwise 1.
+
+    Examples:
+      # Why does request 6 wait, or why was it placed where it is?
+      raftalloc explain 6
+      # Would this agent get two A100s now?
+      raftalloc explain gpu=2 --gpu-model A100 --agent research_01
     """
     words = what or []
     if event:
@@ -145,13 +152,20 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         _print_causes(response)
     if response.possible_deadlock and not response.deadlock_unlikely:
         output.print_wrapped(response.possible_deadlock)
-    if response.changes:
-        changes = ", and ".join(change.message for change in response.changes)
-        suffix = _alternative_suffix(response.changes[0].alternative)
-        verb = "would have let" if response.decision.HasField("wait") else "would let"
-        output.print_wrapped(f"smallest change that {verb} it start{suffix}: {changes}")
+    _print_advice(response)
     if response.HasField("estimate"):
         _print_estimate(response.estimate)
+
+
+def _print_advice(response: allocator_pb2.ExplainResponse) -> None:
+    """Print the smallest change, and then its rivals as a caveat."""
+    if changes := [each.message for each in response.changes if each.what not in _RIVALS]:
+        suffix = _alternative_suffix(response.changes[0].alternative)
+        verb = "would have let" if response.decision.HasField("wait") else "would let"
+        text = ", and ".join(changes)
+        output.print_wrapped(f"smallest change that {verb} it start{suffix}: {text}")
+    if rivals := [each.message for each in response.changes if each.what in _RIVALS]:
+        output.print_wrapped(f"caveat: {'; '.join(rivals)}")
 
 
 def _print_shares(response: allocator_pb2.ExplainResponse) -> None:

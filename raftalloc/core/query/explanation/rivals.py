@@ -77,18 +77,57 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
     options = feasibility.request_options(state, queued)
     _, option, demand = next(each for each in options if each[0] == number)
     found = []
+    waits = list(work.counted(state.waits.by_id.values(), 1))
+    has_node = isinstance(demand, Demand) and _lacks_only_providers(state, option, demand, changes)
+    if has_node:
+        waits = [wait for wait in waits if any(each.kind in dict(wait.demand) for each in changes)]
     if state.queue.requests and isinstance(demand, Demand):
-        rivals = _RivalSearch(state, option, demand, changes).find_rivals()
+        rivals = _RivalSearch(state, option, demand, changes, has_node=has_node).find_rivals()
         found = [
             Change(what, "", "", len(ids), number, request_ids=tuple(ids[:LISTED_MAX].tolist()))
             for what, ids in zip((AHEAD, OVERTAKING), rivals, strict=True)
             if len(ids)
         ]
-    if any(each.what in records.FLEET_CHANGES for each in changes):
-        waits = work.counted(state.waits.by_id.values(), 1)
-        if count := sum(not outranks_wait(state, queued, each.priority) for each in waits):
-            found.append(Change(AHEAD, WAITS, "", count, number))
+    count = sum(not outranks_wait(state, queued, each.priority) for each in waits)
+    if count and any(each.what in records.FLEET_CHANGES for each in changes):
+        found.append(Change(AHEAD, WAITS, "", count, number))
     return replace(analysis, changes=(*changes, *found))
+
+
+def _lacks_only_providers(
+    state: State, queued: Queued, demand: Demand, changes: tuple[Change, ...]
+) -> bool:
+    """Return whether every change is to a provider, and the rest of the request fits a node now."""
+    kinds = {state.kinds.names[column] for column, _ in demand.provider_parts}
+    are_to_providers = (
+        each.what in records.FLEET_CHANGES and each.kind in kinds for each in changes
+    )
+    if not (changes and all(are_to_providers)):
+        return False
+    if any(each.what == FREE and _release_starts_others(state, each) for each in changes):
+        return False
+    on_node = replace(demand, provider_parts=())
+    return not depends_on_plans(state, queued, on_node, changes, np.zeros(0, np.int64))
+
+
+def _release_starts_others(state: State, change: Change) -> bool:
+    """Return whether a provider's holders leave room on a node for work that does not need the provider."""
+    kinds = state.kinds
+    buckets = state.queue.buckets
+    holders = allocations_on(state, state.fleet.row(change.subject))
+    held = releases_of(state, holders, np.zeros_like(holders))
+    rows, positions = np.unique(held.rows, return_inverse=True)
+    free = state.fleet.matrix.free[rows]
+    is_kind = held.slots >= 0
+    np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
+    free = free[state.fleet.is_node[rows]]
+    columns = [each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE]
+    slots = np.flatnonzero(buckets.all_slots())
+    work.spend(200 + len(slots))
+    slots = slots[buckets.needs(slots, [kinds.column(change.kind)])[:, 0] == 0]
+    needs = buckets.needs(slots, columns)
+    fits = needs.any(axis=1) & (needs <= free[:, columns].max(axis=0, initial=0)).all(axis=1)
+    return bool(fits.any())
 
 
 def name_rivals(request_ids: Sequence[int], count: int) -> str:
@@ -99,11 +138,18 @@ def name_rivals(request_ids: Sequence[int], count: int) -> str:
 
 
 class _RivalSearch:
-    """One request against the queue."""
+    """One request against the queue. If it `has_node`, it competes only for providers and quotas."""
 
     def __init__(
-        self, state: State, queued: Queued, demand: Demand, changes: tuple[Change, ...]
+        self,
+        state: State,
+        queued: Queued,
+        demand: Demand,
+        changes: tuple[Change, ...],
+        *,
+        has_node: bool,
     ) -> None:
+        self._has_node = has_node
         self._state = state
         self._queued = queued
         self._demand = demand
@@ -154,8 +200,9 @@ class _RivalSearch:
         """Select the requests under a scarce quota, and those that may take a needed node or provider."""
         other_requests: RequestMask = self._request_ids != self._queued.request_id
         quota_requests = other_requests & self._requests_in(quota_buckets)
-        provider_buckets = self._shares_providers()
-        supplier_buckets = provider_buckets | self._shares_nodes(among=~provider_buckets)
+        supplier_buckets = self._shares_providers()
+        if not self._has_node:
+            supplier_buckets |= self._shares_nodes(among=~supplier_buckets)
         supplier_requests = other_requests & ~quota_requests & self._requests_in(supplier_buckets)
         if supplier_requests.any():
             blocked_buckets = self._waits_for_own_quota(self._buckets_of(supplier_requests))

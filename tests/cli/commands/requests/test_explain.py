@@ -32,6 +32,16 @@ def test_cause_is_shown_once_with_the_smallest_change(fake_cluster, raftalloc):
     assert "smallest change that would let it start: release 1 cpu on n1" in result.stdout
 
 
+def test_rivals_are_a_caveat_after_the_change(fake_cluster, raftalloc):
+    messages = {"FREE": "release 1 core", "AHEAD": "one is ahead", "OVERTAKING": "one is later"}
+    changes = [allocator_pb2.Change(what=what, message=text) for what, text in messages.items()]
+    fake_cluster.respond("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, changes=changes))
+    assert raftalloc("explain", "7").stdout.splitlines()[-2:] == [
+        "smallest change that would let it start: release 1 core",
+        "caveat: one is ahead; one is later",
+    ]
+
+
 def test_unsatisfiable_request_shows_its_cause(fake_cluster, raftalloc):
     cause = types_pb2.Rejection(message="quota lim allows each agent 2 of cpu")
     fake_cluster.respond("Explain", Response(verdict=Response.VERDICT_NEVER_FITS, never=cause))

@@ -37,9 +37,12 @@ def test_remedy_names_the_requests_ahead():
     assert remedy(harness, first) == [release]
     assert remedy(harness, second) == [
         release,
-        "first cancel or wait out 1 request ahead of it (ID 2)",
+        "1 request ahead of it could take the resources first (ID 2)",
     ]
-    assert remedy(harness, third)[1] == "first cancel or wait out 2 requests ahead of it (ID 2, 3)"
+    assert (
+        remedy(harness, third)[1]
+        == "2 requests ahead of it could take the resources first (ID 2, 3)"
+    )
 
 
 def test_requests_for_other_nodes_kinds_and_quotas_are_no_rivals():
@@ -50,6 +53,31 @@ def test_requests_for_other_nodes_kinds_and_quotas_are_no_rivals():
     queue(harness, memory=1024)
     assert remedy(harness, queue(harness, cpu=2000)) == ["release 2 cores on west"]
     assert remedy(harness, queue(harness, "q", disk=1024)) == ["raise the quota q by 1 GB of disk"]
+
+
+def test_request_that_lacks_only_a_provider_has_no_rival_for_nodes():
+    harness = Harness(node("n", ("T4",), cpu=8000), provider("p", db_connections=2000))
+    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000, gpu=1000))
+    queue(harness, cpu=8000)
+    queue(harness, cpu=2000, gpu=1000)
+    own = queue(harness, cpu=1000, db_connections=1000)
+    assert remedy(harness, own) == ["release 1 connection on p"]
+    harness.release(1)
+    assert own not in harness.state.queue.requests
+
+
+def test_waiting_migration_is_a_rival_only_for_what_it_needs():
+    harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
+    harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
+    harness.submit(allocate(db_connections=1000), allocate(cpu=2000))
+    harness.submit(commands.Drain("old", harness.state.now_ms + HOUR, moves=True))
+    assert remedy(harness, queue(harness, cpu=1000, db_connections=1000)) == [
+        "release 1 connection on p"
+    ]
+    assert (
+        remedy(harness, queue(harness, cpu=4000))[-1]
+        == "waiting migrations and reservations are ahead of it (1)"
+    )
 
 
 @pytest.mark.parametrize(("holders", "overtaking"), [(1, 0), (2, 1)])
@@ -337,6 +365,7 @@ SEEDS_BY_SIDE_EFFECT = {
     "quota_taken_on_another_node": 3001775,
     "own_plan_before_resubmitting": 4001346,
     "plan_of_another_kind_before_a_reservation": 4001956,
+    "holder_of_a_provider_frees_a_node": 1170,
 }
 
 
