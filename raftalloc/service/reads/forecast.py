@@ -31,6 +31,7 @@ from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.state.throttle.limits import Throttle
 from raftalloc.service.reads.whatif import Fork, TooMuch
+from raftalloc.values.times import is_endless_wait
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -59,7 +60,7 @@ PAUSED: Final = "PAUSED"
 REJECTED: Final = "REJECTED"
 NO_HISTORY: Final = "NO_HISTORY"
 UNKNOWN_REASONS: Final = {
-    NOTHING_ENDS: "no allocation has a duration that ends before the request's wait timeout",
+    NOTHING_ENDS: "no work that would make room for the request is known to end while it waits",
     WAIT_ENDS_FIRST: "the request's wait timeout expires before enough capacity is released",
     TOO_FAR: "the start is beyond the forecast's simulation limit",
     NOT_READY: "the estimate is still being computed; try again",
@@ -147,7 +148,14 @@ class Forecast:
         )
 
     def _timeout_reason(self, timeout_at_ms: int) -> str:
-        return WAIT_ENDS_FIRST if 0 < self.first_release_ms <= timeout_at_ms else NOTHING_ENDS
+        if not 0 < self.first_release_ms <= timeout_at_ms:
+            return NOTHING_ENDS
+        return timeout_reason(timeout_at_ms - self.at_ms)
+
+
+def timeout_reason(wait_ms: int) -> str:
+    """Return the reason for a simulated timeout. An endless wait is stored as a very long one."""
+    return NOTHING_ENDS if is_endless_wait(wait_ms) else WAIT_ENDS_FIRST
 
 
 def encode_hypothetical(command: Allocate, principal: str) -> bytes:

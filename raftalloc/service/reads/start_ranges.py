@@ -51,8 +51,8 @@ from raftalloc.service.reads.forecast import (
     NO_HISTORY,
     PAUSED,
     TOO_FAR,
-    WAIT_ENDS_FIRST,
     Simulation,
+    timeout_reason,
 )
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
@@ -144,7 +144,7 @@ def predict_ranges(
     trials = _run_trials(state, recent, pending, now_ms, cpu_clock) if pending else []
     if len(trials) >= TRIALS[0]:
         pending += [each for each in trials[0].starts if all(each in t.starts for t in trials)]
-    ranges = {each: _summarize(trials, each) for each in pending}
+    ranges = {each: _summarize(trials, each, now_ms) for each in pending}
     if state.live_count() > EXACT_ENDS_MAX:
         ranges = {each: _widen(rounded, now_ms) for each, rounded in ranges.items()}
     return StartRanges(state.index, ranges)
@@ -188,13 +188,14 @@ def _run_trials(
     return trials
 
 
-def _summarize(trials: list[Simulation], request_id: int) -> StartRange:
+def _summarize(trials: list[Simulation], request_id: int, now_ms: int) -> StartRange:
     starts = sorted(trial.starts.get(request_id, inf) for trial in trials)
     median = starts[len(starts) // 2]
     tenth = (len(starts) + 1) // 10
     if median == inf:
-        timeouts = sum(request_id in trial.timeouts for trial in trials)
-        return StartRange(unknown=WAIT_ENDS_FIRST if 2 * timeouts > len(trials) else TOO_FAR)
+        timeouts = [trial.timeouts[request_id] for trial in trials if request_id in trial.timeouts]
+        times_out = 2 * len(timeouts) > len(trials)
+        return StartRange(unknown=timeout_reason(timeouts[0] - now_ms) if times_out else TOO_FAR)
     earliest = starts[tenth - 1]
     latest = starts[-tenth]
     return StartRange(int(earliest), int(median), 0 if latest == inf else int(latest))

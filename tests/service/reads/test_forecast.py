@@ -13,6 +13,7 @@ from raftalloc.core.codec.entries import content_digest, decode_state, encode_st
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.core.model.events import Granted, Withdrawn
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.state.root import State
 from raftalloc.service.reads import forecast as module
 from raftalloc.service.reads.forecast import (
@@ -131,6 +132,13 @@ def test_start_is_unknown_when_the_wait_ends_first():
     ]
     state = state_after((0, [node(cpu=4), *holders, cpu_request("b", cpu=4, wait_ms=60_000)]))
     assert forecast(state).estimate(3).unknown == WAIT_ENDS_FIRST
+
+
+def test_endless_wait_is_not_said_to_time_out():
+    holders = [cpu_request("a", cpu=2, duration_ms=10_000), cpu_request("a", cpu=2)]
+    waiting = cpu_request("b", cpu=4, wait_ms=DURATION_MS_MAX)
+    state = state_after((0, [node(cpu=4), *holders, waiting]))
+    assert forecast(state).estimate(3).unknown == NOTHING_ENDS
 
 
 def test_start_is_unknown_beyond_the_simulation_limit(monkeypatch: pytest.MonkeyPatch):

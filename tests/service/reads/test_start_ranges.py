@@ -8,7 +8,8 @@ import pytest
 
 from raftalloc.analytics.run_times import RunTimes
 from raftalloc.core.codec.entries import encode_state
-from raftalloc.core.model.commands import HIGH, Release
+from raftalloc.core.model.commands import HIGH, Cordon, Release
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.service.reads import start_ranges
 from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, forecast
 from raftalloc.service.reads.start_ranges import predict_ranges
@@ -121,6 +122,12 @@ def test_workflow_budget_that_no_job_reaches_does_not_change_the_range():
 
     budget = set_quota("root", workflow_budgets={"cpu": "200s"})
     assert predict_behind_a_stream(budget) == predict_behind_a_stream()
+
+
+def test_endless_wait_has_no_range_but_does_not_time_out():
+    log = log_with_runs([600] * 5)
+    log.at(log.now, Cordon("n"))
+    assert predict(log, allocate(cpu=1000, wait_ms=DURATION_MS_MAX)).unknown == "NOTHING_ENDS"
 
 
 def test_missing_range_has_a_reason(monkeypatch):
