@@ -2,41 +2,26 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftalloc.api.gpu_cards import list_cards
-from raftalloc.api.v1 import fleet_pb2
-from raftalloc.errors import Forbidden, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.api.v1 import types_pb2
-    from raftalloc.client.client import Client
+    from raftalloc.api.v1 import fleet_pb2, types_pb2
 
 CardNames = dict[tuple[str, int], str]
 """The number that nvidia-smi shows, by node ID and device number."""
 
-_SINGLE_READS_MAX: Final = 16
-"""For more nodes, paging through the fleet is quicker."""
 
-
-async def read_card_names(
-    client: Client, allocations: Iterable[types_pb2.Allocation], *, at_index: int, at_time_ms: int
-) -> CardNames:
-    """Read the cards of the allocations' nodes, except those that are gone or hidden from the caller."""
-    node_ids = {allocation.node_id for allocation in allocations if allocation.devices}
-    names: CardNames = {}
-    for node_id in node_ids if len(node_ids) <= _SINGLE_READS_MAX else ("",):
-        request = fleet_pb2.ListNodesRequest(
-            node_id=node_id, at_index=at_index, at_time_ms=at_time_ms
-        )
-        with suppress(Forbidden, Rejected):
-            async for node in client.fleet.list_all_nodes(request):
-                for device, card in enumerate(list_cards(node)):
-                    names[node.node_id, device] = card.index
-    return names
+def name_cards(nodes: Iterable[fleet_pb2.Node]) -> CardNames:
+    """Return the names of all the cards of some nodes."""
+    return {
+        (node.node_id, device): card.index
+        for node in nodes
+        for device, card in enumerate(list_cards(node))
+    }
 
 
 def format_cards(allocation: types_pb2.Allocation, names: CardNames) -> str:

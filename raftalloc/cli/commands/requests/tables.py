@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.cli.table import Table
+    from raftalloc.client.handles.suppliers import Outage
 
 _OPTIONAL_COLUMNS: Final = (
     "ENDS", "CARDS", "WHERE", "AGE", "PROGRAM", "USER", "PROJECT", "PRIORITY", "WORKFLOW", "TOKEN",
@@ -26,6 +27,7 @@ def allocation_table(
     allocations: Sequence[types_pb2.Allocation],
     cards: CardNames | None = None,
     *,
+    outages: Sequence[Outage] = (),
     with_age: bool = False,
     at_ms: int | None = None,
 ) -> Table:
@@ -48,7 +50,7 @@ def allocation_table(
             output.format_amounts(allocation.resources),
             format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            _format_end(allocation, is_past_state=at_ms is not None),
+            _format_end(allocation, outages, is_past_state=at_ms is not None),
             *(cells[number] for cells in optional.values()),
         )
         for number, allocation in enumerate(allocations)
@@ -68,13 +70,38 @@ def allocation_table(
     return output.table("", columns, rows, _OPTIONAL_COLUMNS)
 
 
-def _format_end(allocation: types_pb2.Allocation, *, is_past_state: bool) -> str:
+def _format_end(
+    allocation: types_pb2.Allocation, outages: Sequence[Outage], *, is_past_state: bool
+) -> str:
     """Return when a wait or a run ends. The expiry of a lease is no end, since its holder renews it."""
     format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
         return _format_wait_deadline(allocation, format_time)
+    end_ms, outage = _find_end(allocation, outages)
+    # In a pipe, the column holds only a timestamp.
+    return format_time(end_ms) + (f" ({outage.cause})" if outage and output.is_brief() else "")
+
+
+def _find_end(
+    allocation: types_pb2.Allocation, outages: Sequence[Outage]
+) -> tuple[int, Outage | None]:
+    """Return the earliest known end, or 0, and the outage that causes it, if any."""
     ends = allocation.ended_ms, allocation.preempt_ms, allocation.migrate_ms, allocation.ends_ms
-    return format_time(min(filter(None, ends), default=0))
+    end_ms = min(filter(None, ends), default=0)
+    outage = next((each for each in outages if each.node_id in allocation.suppliers.values()), None)
+    if outage and not 0 < end_ms < outage.at_ms:
+        return outage.at_ms, outage
+    return end_ms, None
+
+
+def _describe_end(allocation: types_pb2.Allocation, outages: Sequence[Outage]) -> str:
+    if allocation.ended_ms:
+        return output.format_brief_time(allocation.ends_ms)
+    end_ms, outage = _find_end(allocation, outages)
+    time = output.format_brief_time(end_ms)
+    if outage:
+        return f"{time}, for the {outage.cause} of {outage.node_id}"
+    return f"{time}, if a reservation needs its resources" if allocation.end_imposed else time
 
 
 def _format_wait_deadline(request: types_pb2.Allocation, format_time: Callable[[int], str]) -> str:
@@ -83,10 +110,9 @@ def _format_wait_deadline(request: types_pb2.Allocation, format_time: Callable[[
     return format_time(request.deadline_ms)
 
 
-def print_allocation(allocation: types_pb2.Allocation) -> None:
+def print_allocation(allocation: types_pb2.Allocation, outages: Sequence[Outage] = ()) -> None:
     """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
-    imposed = ", if a reservation needs its resources" if allocation.end_imposed else ""
     rows = [
         (kind, str(allocation.id)),
         ("state", format_state(allocation)),
@@ -103,7 +129,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("wait deadline", _format_wait_deadline(allocation, output.format_brief_time)),
         ("granted", output.format_brief_time(allocation.granted_ms)),
         ("lease until", output.format_brief_time(allocation.expires_ms)),
-        ("ends", output.format_brief_time(allocation.ends_ms) + imposed),
+        ("ends", _describe_end(allocation, outages)),
         ("ended", output.format_brief_time(allocation.ended_ms)),
         ("ended by", allocation.terminated_by),
         ("reason given", allocation.termination_reason),

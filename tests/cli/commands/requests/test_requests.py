@@ -11,6 +11,7 @@ from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
     events_pb2,
+    fleet_pb2,
     types_pb2,
 )
 from raftalloc.cli.commands.requests.tables import allocation_table
@@ -305,6 +306,7 @@ def test_allocations_are_listed_page_by_page_and_cut_at_the_limit(fake_cluster, 
         )
 
     fake_cluster.respond("List", page)
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
     everything = json.loads(raftalloc("allocation", "list", "--limit", "0", "--json").stdout)
     assert [each["id"] for each in everything["allocations"]] == [1, 2, 3, 4]
     limited = json.loads(raftalloc("allocation", "list", "--limit", "3", "--json").stdout)
@@ -341,6 +343,7 @@ def test_renew_extends_only_an_allocation_with_a_duration(fake_cluster, raftallo
     assert not fake_cluster.requests("Renew")
     fake_cluster.respond("Get", allocator_pb2.GetResponse(allocation=allocation(7, ends_ms=9)))
     fake_cluster.respond("Renew", allocator_pb2.RenewResponse(allocation=allocation(7)))
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
     assert raftalloc("allocation", "renew", "7", "--extend", "30m").exit_code == Exit.OK
     assert fake_cluster.only_request("Renew").extension_ms == 1_800_000
 

@@ -1,0 +1,57 @@
+"""Read the nodes and providers of allocations, and find when they go out of service."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.api.v1 import fleet_pb2, types_pb2
+from raftalloc.errors import Forbidden, Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftalloc.client.client import Client
+
+_SINGLE_READS_MAX: Final = 128
+"""For more suppliers, page through the fleet."""
+
+
+class Outage(NamedTuple):
+    """The time at which a drain or maintenance ends the work that is still on a supplier."""
+
+    at_ms: int
+    cause: str
+    node_id: str
+
+
+def supplier_ids(allocations: Iterable[types_pb2.Allocation]) -> list[str]:
+    """Return the nodes and providers of the allocations that have not ended."""
+    live = (each for each in allocations if each.state != types_pb2.Allocation.STATE_ENDED)
+    return [name for each in live for name in each.suppliers.values()]
+
+
+async def read_suppliers(
+    client: Client, node_ids: Iterable[str], *, at_index: int = 0, at_time_ms: int = 0
+) -> list[fleet_pb2.Node]:
+    """Read nodes and providers, except those that are gone or hidden from the caller."""
+    wanted = set(node_ids)
+    nodes: list[fleet_pb2.Node] = []
+    for node_id in wanted if len(wanted) <= _SINGLE_READS_MAX else ("",):
+        request = fleet_pb2.ListNodesRequest(
+            node_id=node_id, at_index=at_index, at_time_ms=at_time_ms
+        )
+        with suppress(Forbidden, Rejected):
+            nodes += [node async for node in client.fleet.list_all_nodes(request)]
+    return nodes
+
+
+def find_outages(nodes: Iterable[fleet_pb2.Node]) -> list[Outage]:
+    """Return the drain deadlines and the starts of upcoming maintenance, earliest first."""
+    outages = []
+    for node in nodes:
+        if node.state == fleet_pb2.Node.STATE_DRAINING and node.drain_deadline_ms:
+            outages.append(Outage(node.drain_deadline_ms, "drain", node.node_id))
+        upcoming = (window for window in node.maintenance if not window.open)
+        outages += [Outage(window.start_ms, "maintenance", node.node_id) for window in upcoming]
+    return sorted(outages)
