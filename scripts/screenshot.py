@@ -70,7 +70,7 @@ async def signed_in_page(cluster: LocalCluster) -> AsyncIterator[Page]:
 
 async def capture_queue(page: Page, path: Path) -> None:
     await page.get_by_role("link", name="Queue").first.click()
-    await page.wait_for_selector(".remedy")
+    await page.wait_for_selector(".cause")
     await page.wait_for_selector("td[data-label='Estimated start'] strong")
     main = await page.locator("main").bounding_box()
     panel = await page.locator("main .panel").last.bounding_box()

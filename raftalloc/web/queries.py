@@ -82,6 +82,7 @@ _QUERIES: Final = {
     "utilization": Query(rpc(lambda c: c.usage.utilization, usage_pb2.UtilizationRequest)),
     "fleet": Query(fleet.summarize_nodes),
     "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
+    "outages": Query(fleet.list_outages, DETAIL_SECONDS),
     "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
     "queue": Query(scheduling.list_pending),
     "queue_ids": Query(scheduling.list_pending_ids, QUEUE_SECONDS_MAX, QUEUE_SECONDS_MAX),
@@ -99,6 +100,7 @@ _QUERIES: Final = {
     "history": _report(lambda c: c.events.history, events_pb2.HistoryRequest),
     "workflows": Query(workflows.list_workflows, REPORT_SECONDS),
     "work": Query(workflows.describe_work, DETAIL_SECONDS),
+    "unstarted": Query(workflows.find_unstarted, REPORT_SECONDS),
     "tokens": Query(tokens.summarize_use, REPORT_SECONDS),
     "explain": Query(
         rpc(lambda c: c.allocator.explain, allocator_pb2.ExplainRequest),

@@ -17,7 +17,7 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.model import rejections
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.times import iso_time
-from raftalloc.web.arguments import parse_message
+from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.history import resolve_start
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 ROWS_MAX: Final = 1_000
 TIMELINE_CALLS_MAX: Final = 4
+AGENTS_MAX: Final = 20
 _MEASURES: Final = ("grants", "allocations", "waiting", "preemptions", "rejections", "api_billed")
 
 
@@ -103,7 +104,7 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
             **owner, state=types_pb2.Allocation.STATE_WAITING, page_size=ROWS_MAX
         )
     )
-    events = [(each, json.loads(each.detail_json)) for each in reversed(timeline.events)]
+    events = _with_details(timeline.events)
     rows = [
         *_allocations(history.rows, events),
         *(each for each in _unstarted(events) if each.ended_ms >= request.from_ms),
@@ -120,6 +121,37 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
         if from_ms > request.from_ms:
             warnings.append(f"{missing} before {iso_time(from_ms)} are not shown")
     return {"rows": list(map(vars, rows)), "now_ms": history.to_ms, "warnings": warnings}
+
+
+async def find_unstarted(client: Client, arguments: Arguments) -> dict[str, object]:
+    """Return the requests that never ran, of the agents whose ID contains `search`, newest first."""
+    search = take_text(arguments, "search")
+    request = parse_message(resolve_start(arguments, "from_ms"), rollups_pb2.RollupsRequest)
+    request.measures[:] = ["rejections", "waiting"]
+    request.group_by[:] = ["agent"]
+    try:
+        totals, is_complete = list((await client.usage.rollups(request)).rows), True
+    except InvalidRequest:  # There are too many agents.
+        totals, is_complete = [], False
+    # Most agents that waited were granted, so those with rejections or timeouts come first.
+    names = (row.group[0] for row in sorted(totals, key=lambda row: row.values[0] == "0"))
+    matches = (name for name in names if search.casefold() in name.casefold())
+    agents = list(dict.fromkeys([search, *matches]))  # The rollups count only shortages.
+    is_complete &= len(agents) <= AGENTS_MAX
+    rows: list[Work] = []
+    for agent_id in agents[:AGENTS_MAX]:
+        query = events_pb2.TimelineRequest(agent_id=agent_id, page_size=ROWS_MAX)
+        page = await client.events.timeline(query)
+        is_complete &= not page.next_page_before or page.complete_from_ms <= request.from_ms
+        found = _unstarted(_with_details(page.events))
+        rows += [each for each in found if each.ended_ms >= request.from_ms]
+    rows.sort(key=lambda each: -each.ended_ms)
+    warnings = [] if is_complete else ["some may be missing, because too much work matches"]
+    return {"rows": list(map(vars, rows[:ROWS_MAX])), "warnings": warnings}
+
+
+def _with_details(newest_first: Sequence[events_pb2.Event]) -> list[tuple[events_pb2.Event, Any]]:
+    return [(each, json.loads(each.detail_json)) for each in reversed(newest_first)]
 
 
 async def _read_timeline(

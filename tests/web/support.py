@@ -45,7 +45,7 @@ class Site:
         return token, self.run(access.issue_token(request)).token
 
     def new_page(self, **options):
-        page = self.browser.new_context(timezone_id="UTC", **options).new_page()
+        page = self.browser.new_context(**{"timezone_id": "UTC", **options}).new_page()
         page.set_default_timeout(WAIT_TIMEOUT_S * 1000)
         page.on(
             "console", lambda m: m.type in ("error", "warning") and self.problems.append(m.text)
@@ -59,8 +59,8 @@ class Site:
         self.page.goto(self.first_link)
         self.page.wait_for_selector(SETTLED)
 
-    def sign_in(self, token):
-        page = self.new_page()
+    def sign_in(self, token, **options):
+        page = self.new_page(**options)
         page.goto(self.ui.origin)
         page.get_by_label("Token").fill(token)
         page.get_by_role("button", name="Sign in").click()

@@ -169,12 +169,13 @@ def test_overview_shows_wrong_clocks_and_damage(site):
     expect(banner).to_have_count(0)
 
 
-def test_queue_shows_the_reason_estimate_and_remedy(site):
+def test_queue_shows_the_reason_and_estimate_and_links_to_the_remedy(site):
     row = site.visit("queue", q="A<IMG").locator("tbody tr")
     expect(row).to_have_count(1)
     expect(row.locator(".wide")).to_contain_text(QUOTA)
-    expect(row.locator(".remedy")).to_contain_text("by 1 core")
     expect(row.locator("time")).to_have_text(re.compile(r"in (5\dm|1h)"))
+    row.locator(".cause").click()
+    expect(site.page.locator(".remedy")).to_have_text(re.compile("by 1 core$"))
 
 
 def test_queue_names_a_possible_deadlock(site):
@@ -184,7 +185,8 @@ def test_queue_names_a_possible_deadlock(site):
     held = site.submit("nested_1", **job)
     waiting = site.submit("nested_1", **job)
     row = site.visit("queue", q="nested_1").locator("tbody tr")
-    expect(row).to_contain_text(re.compile("Possible deadlock: .* request both parts at once"))
+    expect(row).to_contain_text("Possible deadlock")
+    expect(site.visit("allocation", id=waiting)).to_contain_text("request both parts at once")
     for each in (waiting, held):
         request = allocator_pb2.TerminateRequest(allocation_id=each, reason="done")
         site.run(client.allocator.terminate(request))
@@ -193,7 +195,7 @@ def test_queue_names_a_possible_deadlock(site):
 
 def test_queue_names_no_deadlock_if_the_holder_has_an_end_time(site):
     row = site.visit("queue", q="A<IMG").locator("tbody tr")
-    expect(row.locator(".remedy")).to_contain_text("by 1 core")
+    expect(row.locator(".cause")).to_contain_text(QUOTA)
     expect(row).not_to_contain_text("deadlock")
 
 
@@ -229,11 +231,15 @@ def test_a_tenant_gets_a_likely_start_every_cause_and_no_foreign_ids(site):
 
     row = site.visit("queue", page).locator("tbody tr")
     expect(row.locator(".range")).to_contain_text("likely", timeout=WAIT_TIMEOUT_S * 1000)
-    expect(row.locator(".cause")).to_contain_text(["disk", "network"])
-    expect(row.locator(".remedy")).to_contain_text(re.compile("1 request ahead of it$"))
+    main = site.visit("allocation", page, id=own)
+    expect(main.locator(".section").first.locator("li")).to_contain_text(["disk", "network"])
+    expect(main.locator(".remedy")).to_contain_text("(the holders or an operator can do this)")
+    expect(main.locator(".caveat")).to_have_text(
+        "Caveat: 1 request ahead of it could take the resources first."
+    )
     main = site.visit("try", page, disk="1")
     expect(main.get_by_label("Quota", exact=True)).to_have_attribute("placeholder", "crawl")
-    expect(main).to_contain_text(f"2 requests ahead of it (ID {own} and 1 more)")
+    expect(main).to_contain_text(f"could take the resources first (ID {own} and 1 more)")
     expect(main.locator(".range")).to_contain_text("likely", timeout=WAIT_TIMEOUT_S * 1000)
 
     page.context.close()

@@ -16,6 +16,7 @@ from raftalloc.api.v1 import (
     throttle_pb2,
     types_pb2,
 )
+from raftalloc.cli.arguments import parse_constraints
 from raftalloc.client.client import Client
 from raftalloc.server.worker import analysis_tasks
 from raftalloc.web import cost
@@ -25,7 +26,7 @@ from tests.core.support.budgets import set_prices
 from tests.core.support.commands import allocate, node
 from tests.web.locators import cells, fact, figure, panel
 from tests.web.support import call_llm, open_site
-from tools.support.browser import FIND_CLIPPED, FIND_OVERPRINTED
+from tools.support.browser import FIND_CLIPPED, FIND_OVERPRINTED, SETTLED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -424,3 +425,112 @@ def test_overview_draws_the_busiest_kinds_in_different_colors(site, period, perc
         markers = chart.locator(".u-series:not(:first-child) .u-marker")
         colors = markers.evaluate_all("all => all.map(each => each.style.borderColor)")
     assert len(set(colors)) == len(drawn)
+
+
+POD = "pods/resnet-finetune-imagenet-7d9f8c6b5-worker-"
+
+
+@pytest.fixture(scope="module")
+def pods(running_site):
+    """Two pods on a draining node, and five waiting requests, of which the last needs that node."""
+    site, manager = running_site, running_site.manager
+    site.run(manager.client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id="a100-2")))
+    for name in ("leaving", "staying"):
+        site.run(manager.register_node(name, {"seats": 2}, attributes={"host": name}))
+    site.run(manager.register_node("licences", {"licences": 1}, provider=True))
+
+    def submit(name, resources, host="", **fields):
+        constraints = parse_constraints([f"host={host}"] if host else [])
+        return site.submit(POD + name, resources=resources, constraints=constraints, **fields)
+
+    seat, licence = {"seats": 1000}, {"licences": 1000}
+    running = [submit(str(n), seat, "leaving", duration_ms=n * 6 * HOUR_MS) for n in (0, 1)]
+    submit("2", {"seats": 2000, **licence}, "staying")
+    deadline_ms = site.run(manager.client.admin.status()).clock_ms + 3 * HOUR_MS
+    site.run(
+        manager.client.fleet.drain(
+            fleet_pb2.DrainRequest(node_id="leaving", deadline_ms=deadline_ms)
+        )
+    )
+    for number, resources in enumerate((seat, seat, licence, licence), 3):
+        submit(str(number), resources, wait_ms=HOUR_MS)
+    submit("7", seat, "leaving", wait_ms=HOUR_MS)
+    return running
+
+
+@pytest.mark.parametrize(("width", "rows"), [(390, 1), (1280, 5)])
+def test_waiting_requests_are_on_the_first_screen_with_one_reason_each(site, pods, width, rows):
+    site.visit("nothing")
+    site.page.set_viewport_size({"width": width, "height": 800})
+    main = site.visit("queue", q=POD)
+    expect(main.locator(".cause")).to_have_count(5)
+    expect(main.locator("tbody tr").nth(rows - 1)).to_be_in_viewport(ratio=1)
+    expect(main.locator(".note:visible")).to_have_count(1)
+    cause = main.get_by_role("row", name=f"{POD}7").locator(".cause")
+    expect(cause).to_have_text("Its only node, leaving, is draining")
+
+
+def test_back_keeps_the_scroll_position(site, pods):
+    site.page.set_viewport_size({"width": 390, "height": 800})
+    cause = site.visit("queue").locator(".cause").last
+    cause.evaluate("each => each.scrollIntoView()")
+    position = site.page.evaluate("scrollY")
+    assert position > 0
+    cause.click()
+    expect(site.page.locator("main .verdict")).to_be_visible()
+    site.page.go_back()
+    site.page.wait_for_selector(SETTLED)
+    assert site.page.evaluate("scrollY") == pytest.approx(position, abs=50)
+    site.page.set_viewport_size({"width": 1280, "height": 720})
+
+
+def test_a_drain_deadline_is_the_end_of_the_work_that_stays(site, pods):
+    ends = cells(site.visit("allocations", node_id="leaving"), "Ends")
+    expect(ends).to_have_text([re.compile(r"in 2h 5\dmdrain")] * 2)
+    for each in pods:
+        end = fact(site.visit("allocation", id=each), "Ends")
+        expect(end).to_have_text(re.compile(r"UTC \(in 2h 5\dm\), for the drain of leaving"))
+
+
+def test_a_long_name_is_shown_whole(site, pods):
+    for path, params in (("allocations", {"node_id": "leaving"}), ("allocation", {"id": pods[0]})):
+        name = site.visit(path, **params).get_by_role("link", name=f"{POD}0")
+        assert name.evaluate("each => each.scrollWidth - each.clientWidth") == 0
+
+
+def test_maintenance_is_booked_in_the_zone_that_the_form_names(site):
+    site.run(site.manager.register_node("serviced", {"seats": 1}, attributes={"host": "serviced"}))
+    page = site.sign_in(site.issue_token("keeper", "operator")[0], timezone_id="Asia/Kolkata")
+    expect(page.locator(".user")).to_contain_text("keeper")
+    main, dialog = site.visit("node", page, id="serviced"), page.get_by_role("dialog")
+    expect(page.locator(".time-control")).to_contain_text("GMT+5:30")
+    day = page.evaluate("new Date(Date.now() + 30 * 86_400_000).toISOString().slice(0, 10)")
+    for typed, booked in ((f"{day} 08:00", "08:00:00"), (f"{day}T08:00Z", "13:30:00")):
+        main.get_by_role("button", name="Maintenance").click()
+        expect(dialog).to_contain_text("GMT+5:30")
+        dialog.get_by_label("Start").fill(typed)
+        dialog.get_by_label("Duration").fill("1h")
+        dialog.get_by_role("button", name="Schedule").click()
+        expect(page.locator("#toast")).to_contain_text(f"{booked} GMT+5:30")
+        expect(fact(main, "Maintenance").last).to_contain_text(f"{booked} GMT+5:30")
+    page.context.close()
+
+
+def test_search_finds_requests_that_never_ran_and_reservations_by_name(site):
+    manager = site.manager
+    site.run(manager.register_node("desk", {"desks": 1}))
+    desk = {"desks": 1000}
+    site.submit("sitter", resources=desk)
+    site.submit("sweep-late", resources=desk, wait_ms=50)
+    site.run(
+        manager.client.allocator.allocate(
+            allocator_pb2.AllocateRequest(agent_id="sweep-hasty", resources=desk)
+        )
+    )
+    site.run(manager.reserve_resources("other", "+2h", "1h", {"desks": 1}, name="sweep-booking"))
+    expect(site.visit("allocations", agent_id="sweep-late")).to_contain_text("Nothing live")
+    for path, params in (("allocations", {"state": "ended"}), ("search", {})):
+        main = site.visit(path, q="SWEEP", **params)
+        expect(main.get_by_role("row", name="sweep-late")).to_contain_text("timed out")
+        expect(main.get_by_role("row", name="sweep-hasty")).to_contain_text("rejected")
+    expect(panel(main, "Reservations")).to_contain_text("sweep-booking")

@@ -34,7 +34,7 @@ FIND_CLIPPED = """async () => {
   }
   return clipped;
 }"""
-"""Lists the texts with digits that cross the edge of their box. Names may end in an ellipsis."""
+"""Lists the texts with digits that cross the edge of their box. Names may have an ellipsis."""
 FIND_OVERPRINTED = """async () => {
   scrollTo(0, 0); // The sticky header covers what is scrolled under it.
   for (let frame = 0; frame < 3; frame++) await new Promise(requestAnimationFrame);
@@ -46,9 +46,9 @@ FIND_OVERPRINTED = """async () => {
     const range = new Range();
     range.selectNode(text);
     const edge = text.parentElement.closest(".name, .chip, .u-label, .user > *, .track small");
-    const limit = edge?.getBoundingClientRect().right ?? Infinity;
+    const limit = edge?.getBoundingClientRect() ?? { left: -Infinity, right: Infinity };
     for (const { left, right, top, bottom } of range.getClientRects()) {
-      boxes.push({ text, left, right: Math.min(right, limit), top, bottom });
+      boxes.push({ text, left: Math.max(left, limit.left), right: Math.min(right, limit.right), top, bottom });
     }
   }
   const overlap = (a, b, low, high) => Math.min(a[high], b[high]) - Math.max(a[low], b[low]);

@@ -21,6 +21,25 @@ const COMMANDS = {
   submit: ["allocate", true],
 };
 
+// For each type of remedy: its permission, and who has it.
+const OPERATOR = "an operator";
+const QUOTA_ADMIN = ["manage-quotas", "a quota administrator"];
+const REMEDIES = {
+  ADD: ["register-nodes", OPERATOR],
+  ATTRIBUTE: ["register-nodes", OPERATOR],
+  FREE: ["terminate", "the holders or an operator"],
+  GROW: ["register-nodes", OPERATOR],
+  RAISE_BUDGET: QUOTA_ADMIN,
+  RAISE_QUOTA: QUOTA_ADMIN,
+  READY: ["manage-nodes", OPERATOR],
+};
+
+/** Returns a suffix that says who can apply a remedy, unless the user can throughout the cluster. */
+export function whoCan(what) {
+  const [permission, holder] = REMEDIES[what] ?? [];
+  return permission && !grantsOf(permission).some(isClusterWide) ? ` (${holder} can do this)` : "";
+}
+
 /** Returns whether the user's roles allow a command such as `raftalloc node register`. */
 export function mayRun(command) {
   const [permission, allowsScope] = COMMANDS[command.split(" ")[1]];

@@ -14,6 +14,7 @@ const root = document.getElementById("app");
 let shownSession = session.id;
 let shownPage = route.page;
 let isScheduled = false;
+let savedScrollY = 0;
 
 function draw() {
   if (session.id !== shownSession) {
@@ -28,7 +29,11 @@ function draw() {
     document.title = `${view.title ?? page.title} · raftalloc`;
     render(root, shell(page, view));
     fitTables();
-    root.setAttribute("aria-busy", freshness().loading);
+    const { loading } = freshness();
+    root.setAttribute("aria-busy", loading);
+    // After Back, the page has its old height only once its data has arrived.
+    if (savedScrollY) scrollTo(0, savedScrollY);
+    if (!loading) savedScrollY = 0;
   });
 }
 
@@ -49,12 +54,13 @@ function onNavigate() {
     target.searchParams.delete("at");
     history.replaceState(null, "", target);
   }
+  savedScrollY = history.state?.scrollY ?? 0;
   draw();
   if (route.page !== shownPage) {
     shownPage = route.page;
     closeDialog();
     document.querySelector("main")?.focus();
-    scrollTo(0, 0);
+    scrollTo(0, history.state?.scrollY ?? 0);
   }
 }
 
@@ -72,6 +78,7 @@ addEventListener("popstate", onNavigate);
 addEventListener("hashchange", useSecret);
 addEventListener("resize", () => fitTables({ afresh: true }));
 addEventListener("keydown", handleShortcut);
+for (const event of ["keydown", "pointerdown", "wheel"]) addEventListener(event, () => (savedScrollY = 0), { passive: true });
 for (const event of ["menuchange", "sessionchange", "storage"]) addEventListener(event, draw);
 new MutationObserver(draw).observe(document.documentElement, { attributeFilter: ["data-theme"] });
 setInterval(() => document.hidden || draw(), 1000); // Relative times and the banner move on.

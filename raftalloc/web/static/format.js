@@ -26,10 +26,14 @@ const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumSig
 const MONEY = new Intl.NumberFormat("en-US", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
 const SMALL_MONEY = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 2 });
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
-const TIME = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", ...CLOCK, second: "2-digit" });
+const TIME = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", ...CLOCK, second: "2-digit", timeZoneName: "short" });
 const TICK_TIME = new Intl.DateTimeFormat("en-US", CLOCK);
 const TICK_SECONDS = new Intl.DateTimeFormat("en-US", { ...CLOCK, second: "2-digit" });
 const TICK_DAY = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
+
+export const ZONE = TIME.resolvedOptions().timeZone;
+/** Returns the short name of the browser's zone at a time, such as `GMT+5:30`. */
+export const zoneName = (ms) => TIME.formatToParts(ms).find(({ type }) => type === "timeZoneName").value;
 
 const base = (kind) => kind.split(/[.:]/)[0];
 

@@ -30,6 +30,7 @@ export function url(page, params = {}) {
 export const urlWith = (changes) => url(route.page, { ...route.params, after: "", ...changes });
 
 export function navigate(target, { replace = false } = {}) {
+  if (!replace) history.replaceState({ scrollY }, "");
   history[replace ? "replaceState" : "pushState"](null, "", target);
   dispatchEvent(new PopStateEvent("popstate"));
 }

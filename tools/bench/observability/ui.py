@@ -45,7 +45,7 @@ PAGES: Final = (
     "workflow?id=nightly", "tokens",
 )  # fmt: skip
 
-LOADED: Final = ".remedy"
+LOADED: Final = ".cause"
 """The queue with its causes. Start estimates arrive later, and are timed separately."""
 
 Queries = dict[str, set[tuple[str, str]]]

@@ -4,7 +4,7 @@ import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
-import { agentLink, demand, explanationView, job, nodeFilters, outcome, workflowLink } from "../widgets/requests.js";
+import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, queryOutages, workflowLink } from "../widgets/requests.js";
 
 // A wait without a limit is stored as ten years.
 const ENDLESS_WAIT = 9 * 366 * DAY;
@@ -63,6 +63,12 @@ function requestFacts({ id, index, granted_ms }) {
   ];
 }
 
+function end(allocation) {
+  const [endMs, outage] = findEnd(allocation, queryOutages([allocation]));
+  const reason = outage ? [`, for the ${outage.cause} of `, nodeLink(outage.node_id)] : allocation.end_imposed && ", if a reservation needs its resources";
+  return endMs > 0 && [fullTime(endMs), reason];
+}
+
 function details(allocation) {
   const { node_id, devices, reservation_id, end_reason } = allocation;
   const providers = [...new Set(Object.values(allocation.suppliers))].filter((supplier) => supplier !== node_id);
@@ -84,7 +90,7 @@ function details(allocation) {
     ["Gives up", allocation.deadline_ms - allocation.queued_ms > ENDLESS_WAIT ? "never" : fullTime(allocation.deadline_ms)],
     ["Granted", fullTime(allocation.granted_ms)],
     ["Lease expires", !end_reason && fullTime(allocation.expires_ms)],
-    ["Ends", !end_reason && (allocation.end_imposed ? [fullTime(allocation.ends_ms), ", if a reservation needs its resources"] : fullTime(allocation.ends_ms))],
+    ["Ends", !end_reason && end(allocation)],
     ["Preempted", fullTime(allocation.preempt_ms)],
     ["Preempted for", allocationLink(allocation.preemptor_id)],
     ["Replacement", allocationLink(allocation.replacement_id)],

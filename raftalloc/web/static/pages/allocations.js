@@ -31,7 +31,7 @@ export default {
         filterSelect("state", "State", STATES),
         state === "ended" && picker,
       ],
-      content: state === "ended" ? [ended(filters, last_ms, after), agent_id && !after && unstarted(filters, last_ms)] : current(filters, state, after),
+      content: state === "ended" ? [ended(filters, last_ms, after), !after && unstarted(filters, last_ms)] : current(filters, state, after),
     };
   },
 };
@@ -60,8 +60,13 @@ function ended({ agent_type, ...filters }, last_ms, page_before) {
   return panel("", loaded(result, list));
 }
 
-function unstarted({ agent_id, workflow_id }, last_ms) {
-  const { rows = [], now_ms } = query("work", { last_ms, agent_id, workflow_id }).data ?? {};
-  const newest = rows.filter((row) => row.ended_ms && !row.granted_ms).slice(-PAGE_SIZE).reverse();
-  return newest.length > 0 && panel("Latest rejected and withdrawn requests", workTable(newest, now_ms));
+function unstarted({ agent_id, workflow_id, search, under }, last_ms) {
+  const title = "Latest rejected and withdrawn requests";
+  if (!agent_id) return search && unstartedPanel(title, query("unstarted", { last_ms, search, under }).data);
+  const { rows = [] } = query("work", { last_ms, agent_id, workflow_id }).data ?? {};
+  return unstartedPanel(title, { rows: rows.filter((row) => row.ended_ms && !row.granted_ms).reverse() });
+}
+
+export function unstartedPanel(title, { rows = [], warnings = [] } = {}) {
+  return rows.length + warnings.length > 0 && panel(title, [rows.length > 0 && workTable(rows.slice(0, PAGE_SIZE)), notes(warnings)]);
 }

@@ -35,7 +35,7 @@ export default {
       summary: result.data && `${period(result.data.period, zone)} (${zone}), at the prices of the time`,
       controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost", search: q })),
       content: [
-        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), rowChips()),
+        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), result.data && muted(zone), rowChips()),
         isOlder && notes(["this cluster's version cannot select one row, so the amounts are those of the whole quota"]),
         result.data ? report(result.data, by, q) : panel("", loaded(result)),
       ],

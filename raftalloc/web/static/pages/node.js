@@ -3,7 +3,7 @@ import { count, duration, percent, sortKinds } from "../format.js";
 import { queryAt } from "../store.js";
 import { nodeActions } from "../widgets/actions.js";
 import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, noticeList, panel } from "../widgets/layout.js";
-import { allocationTable } from "../widgets/requests.js";
+import { agentLink, allocationTable } from "../widgets/requests.js";
 import { queryShortages, shortageLine } from "../widgets/shortages.js";
 
 const ALLOCATIONS_MAX = 1000;
@@ -70,7 +70,7 @@ function devices(node, allocations) {
       "div.device",
       h("div", h("strong", `GPU ${indices[number] ?? number}`), " ", muted(h("bdi", model))),
       meter(DEVICE_UNITS, [[used, "used"]]),
-      holders.map((holder) => h("small.name", allocationLink(holder.id), " ", h("bdi", holder.agent_id))),
+      holders.map((holder) => h("small.holder", allocationLink(holder.id), " ", agentLink(holder.agent_id))),
       !used && h("small.muted", busy ? "in use without an allocation" : "free"),
     );
   };

@@ -6,8 +6,8 @@ import { queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { filterBox } from "../widgets/inputs.js";
 import { allocationLink, badge, empty, loaded, muted, noticeList, panel, quotaLink, stacked } from "../widgets/layout.js";
-import { RANGE_BASIS, agentLink, demand, estimatedStart, reasons, smallestChange, waited } from "../widgets/requests.js";
-import { allHoldersLink, holderTable, queryShortages, shortageLine, shortageNotices } from "../widgets/shortages.js";
+import { RANGE_BASIS, agentLink, demand, estimatedStart, mainReason, waited } from "../widgets/requests.js";
+import { allHoldersLink, holderTable, queryShortages, shortageLine } from "../widgets/shortages.js";
 import { pager, table } from "../widgets/table.js";
 import { waiterNotices } from "./limits.js";
 
@@ -33,12 +33,19 @@ export default {
     return {
       summary: summarize(queryAt("queue_settings").data),
       controls: [shortage && h("a.button", { href: url("queue") }, "Whole queue"), filterBox("q", "Filter by name or kind"), h("a.button", { href: url("try") }, "Try a request")],
-      content: [shortage ? shortageView(shortage) : noticeList([...shortageNotices(), ...waiterNotices(queryAt("limits").data?.limits ?? [])]), panel(shortage ? "Waiting for it" : "", loaded(queue, list))],
+      content: [shortage ? shortageView(shortage) : notices(), panel(shortage ? "Waiting for it" : "", loaded(queue, list))],
     };
   },
 };
 
 export const emptyQueue = (command) => empty(`${isScoped() ? "None of your requests" : "No request"} is waiting for resources.`, command);
+
+/** Folds several notices into one line, so that the rows come first. */
+function notices() {
+  const lines = [...queryShortages().shortages.map(shortageLine), ...waiterNotices(queryAt("limits").data?.limits ?? [])].filter(Boolean);
+  if (lines.length < 2) return noticeList(lines);
+  return h("details.folded", h("summary.note", `${count(lines.length, "shortage")}, with holders and waiters`), noticeList(lines));
+}
 
 function shortageView(id) {
   const found = queryShortages().shortages.find((each) => each.id === id);
@@ -53,21 +60,16 @@ function summarize(queue) {
 }
 
 function queueTable(rows, explanations, estimates) {
-  // Only the first request with the same causes shows its remedy. The pages of the others have theirs.
-  const causesOf = ({ request_id }) => explanations.data?.[request_id] && reasons(explanations.data[request_id]).join();
-  const byCauses = Map.groupBy(rows.map((row) => row.request), causesOf);
   const why = ({ request, claim }) => {
     const explanation = explanations.data?.[request.request_id];
     if (claim) return "Preempted work is ending to make room for it";
     if (!explanation) return muted(explanations.error?.message ?? "…");
-    const change = byCauses.get(causesOf(request))[0] === request && smallestChange(explanation);
-    const causes = reasons(explanation).map((text) => h("div.cause", text));
-    return stacked(causes.length ? causes : "It fits, and waits for its turn", change && h("span.remedy", "To admit it: ", change));
+    return h("a.cause", { href: url("allocation", { id: request.id }), title: "Every cause, and what would admit it" }, mainReason(explanation));
   };
   return table(rows, ({ request }) => request.id, [
     ["#", ({ request }) => muted(request.position), "number"],
     ["Request", ({ request, standing }) => stacked(allocationLink(request.id), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
-    ["Agent, quota and resources", ({ request }) => [h("div", agentLink(request.agent_id), " ", h("small", quotaLink(request.agent_type))), demand(request)], "demand"],
+    ["Agent, quota and resources", ({ request }) => [h("div", agentLink(request.agent_id)), h("span.chips", h("small", quotaLink(request.agent_type)), demand(request))], "demand"],
     ["Why it waits", why, "wide causes"],
     ["Waited", ({ request }) => waited(request), "number"],
     ["Estimated start", ({ request }) => estimatedStart(estimates.data?.rows.find((row) => row.request.id === request.id)?.request.estimate), "number"],

@@ -4,6 +4,7 @@ import { isUnsupported, query, queryAt } from "../store.js";
 import { empty, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { allocationTable, endedTable, rowKey, workflowLink } from "../widgets/requests.js";
 import { findAllocation } from "./allocation.js";
+import { unstartedPanel } from "./allocations.js";
 
 const RESULTS_MAX = 20;
 
@@ -22,6 +23,7 @@ export default {
     const workflows = query("workflows", { last_ms: 7 * DAY, under: "" });
     const callers = query("tokens", { last_ms: 30 * DAY, by: "agent" });
     const ended = query("history", { last_ms: DAY, search: q, ended_only: true, page_size: RESULTS_MAX });
+    const unstarted = query("unstarted", { last_ms: DAY, search: q });
     const [lookup, byId] = /^\d{1,16}$/.test(q) ? findAllocation(q) : [{ data: null }];
     const found = [byId, ...held.flatMap((result) => result.data?.allocations ?? [])].filter(Boolean);
     const allocations = [...new Map(found.map((each) => [rowKey(each), each])).values()];
@@ -37,12 +39,13 @@ export default {
       names("Quotas", "quotas", quotas.data?.quotas.map((quota) => quota.agent_type), quotaLink),
       names("Workflows", "workflows", workflows.data?.rows.map(({ name }) => name), workflowLink),
       names("API callers", "cost", callers.data?.groups.map(({ name }) => name), (agent) => link("cost", { agent, by: "model" }, agent), { by: "agent" }),
-      names("Reservations", "reservations", reservations?.reservations.map((each) => each.workflow_id), (name) => link("reservations", { q: name }, name)),
+      names("Reservations", "reservations", reservations?.reservations.flatMap((each) => [each.name, each.workflow_id]), (name) => link("reservations", { q: name }, name)),
       names("Rate limits", "limits", limits?.limits.map(({ limit }) => limit.name), (name) => link("limits", { q: name }, name)),
       allocations.length > 0 && panel("Allocations", allocationTable(allocations), allocations.length >= RESULTS_MAX && link("allocations", { q }, "All")),
       ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(ended.data.rows.slice(0, RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
+      unstartedPanel("Never ran, in the last day", unstarted.data),
     ];
-    const isLoading = [...results, quotas, providers, ...held, lookup, workflows, callers, ended].some((result) => result.data === undefined && !result.error);
+    const isLoading = [...results, quotas, providers, ...held, lookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);
     const nothing = isLoading ? loaded({}) : empty("Nothing that you can see matches.");
     return { title: `Search: ${q}`, content: panels.some(Boolean) ? panels : panel("", nothing) };
   },

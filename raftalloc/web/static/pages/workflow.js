@@ -83,7 +83,7 @@ function workTimeline(rows, use, now) {
     const isCutShort = row.preempted || row.state === "REJECTED";
     return {
       key,
-      label: h("span.name", allocationLink(row.id), " ", h("bdi", row.agent_id)),
+      label: h("span.holder", allocationLink(row.id), " ", agentLink(row.agent_id)),
       bars: [
         span(row.queued_ms, row.granted_ms || end, "borrowed", "Waiting"),
         span(row.granted_ms, end, "used", "Running"),

@@ -1,7 +1,7 @@
 // The buttons that change the cluster. The cluster enforces roles; a disabled button only says so sooner.
 
 import { h } from "../dom.js";
-import { count } from "../format.js";
+import { ZONE, count, time, zoneName } from "../format.js";
 import { route } from "../router.js";
 import { query } from "../store.js";
 import { confirmAction } from "./dialog.js";
@@ -60,19 +60,23 @@ export function nodeActions(node) {
       danger: true,
       action: "drain",
       args: { node_id },
-      done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying.`,
+      done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying${result.deadline_ms ? ` until ${time(result.deadline_ms)}` : ""}.`,
     }),
     confirmButton("Maintenance", reason, {
       title: `Schedule maintenance of ${node_id}?`,
       body: [
         h("p", "Until the start, the node runs work that ends in time. The rest is migrated or preempted, and the node returns afterwards."),
-        field("Start", textInput({ name: "start", required: true, placeholder: "such as +2h or 2027-01-09T08:00Z" })),
+        field(
+          "Start",
+          textInput({ name: "start", required: true, placeholder: "such as +2h or 2027-01-09 08:00" }),
+          `In your time zone, ${ZONE} (${zoneName(Date.now())}). End the time with Z for UTC.`,
+        ),
         field("Duration", textInput({ name: "duration", required: true, placeholder: "such as 4h" })),
       ],
       verb: "Schedule",
       action: "drain",
-      args: { node_id },
-      done: (result) => `Maintenance of ${node_id} is booked as reservation ${result.reservation_id}.`,
+      args: { node_id, zone: ZONE },
+      done: (result) => `Maintenance of ${node_id} from ${time(result.start_ms)} is booked as reservation ${result.reservation_id}.`,
     }),
   ];
 }

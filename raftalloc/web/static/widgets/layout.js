@@ -6,6 +6,7 @@ import { amount, capitalize, duration, percent, relative, sortKinds, sum, time, 
 import { route, url } from "../router.js";
 import { table } from "./table.js";
 
+const NAME_CHARS = 28;
 const TONES = {
   good: ["ready", "live", "open", "ok", "leader", "closed"],
   warn: ["cordoned", "draining", "waiting", "migrating", "half open", "triggered", "high", "rejected", "timed out", "candidate"],
@@ -98,7 +99,7 @@ export const elapsed = (ms) => h("span.nowrap", { "data-sort": ms }, duration(ms
 export const fullTime = (ms) => ms > 0 && [time(ms), " ", muted(`(${relative(ms)})`)];
 
 // <bdi> keeps a name's direction characters from reordering the text around it.
-export const link = (page, params, text) => h("a.name", { href: url(page, params), title: text }, h("bdi", text));
+export const link = (page, params, text) => h("a.name", { href: url(page, params), title: text, class: text?.length > NAME_CHARS && "long" }, h("bdi", text));
 export const nodeLink = (id) => id && link("node", { id }, id);
 export const quotaLink = (name) => name && link("quota", { name }, name);
 export const allocationLink = (id) => id > 0 && link("allocation", { id }, String(id));

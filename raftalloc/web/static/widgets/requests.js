@@ -1,11 +1,13 @@
 // Views of allocations and pending requests that several pages share.
 
+import { whoCan } from "../access.js";
 import { h } from "../dom.js";
 import { MINUTE, capitalize, count, duration, number, time, words } from "../format.js";
 import { now, route } from "../router.js";
+import { queryAt } from "../store.js";
 import { allocationAction } from "./actions.js";
 import { filterChip } from "./inputs.js";
-import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink, quotaLink, resources, stacked } from "./layout.js";
+import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink, quotaLink, resources, sentence, stacked } from "./layout.js";
 import { holderTable, shortageLine } from "./shortages.js";
 import { pagedTable, table } from "./table.js";
 
@@ -19,9 +21,12 @@ const UNKNOWN_STARTS = {
 };
 // Blockers that add to the minimal sets, which do not repeat them.
 const CONTEXT_CODES = ["AWAITING_NODE", "MAINTENANCE", "NODE_LOST", "NODE_NOT_READY", "OVERTAKEN", "POOL_NOT_GROWING", "PREEMPTION", "RESERVED"];
+// Blockers that say all about their set, whose other members only narrow down the nodes.
+const HOLD_CODES = ["AWAITED", "NODE_THROTTLED", "PROMISED", "RESERVED"];
+const NODE_CLAUSES = { NODE_STATE: "is ready", RESERVED: "is not reserved" };
 const EITHER = new Intl.ListFormat("en", { type: "disjunction" });
 const BOTH = new Intl.ListFormat("en");
-const RELEASES_SHOWN = 5;
+const RIVALS = ["AHEAD", "OVERTAKING"];
 const VERDICTS = {
   FITS_NOW: ["good", "This request can start now"],
   MUST_WAIT: ["warn", "This request has to wait"],
@@ -92,7 +97,25 @@ export function demand(allocation) {
   return h("span.chips", members, resources(allocation.resources));
 }
 
+/** Returns the upcoming drains and maintenance of some allocations' nodes and providers, earliest first. */
+export function queryOutages(allocations) {
+  const ids = new Set(allocations.flatMap((each) => Object.values(each.suppliers)));
+  return (ids.size > 0 && queryAt("outages", { node_ids: [...ids].sort().join("\n") }).data) || [];
+}
+
+/** Returns an allocation's earliest known end, or 0, and the outage that causes it, if any. */
+export function findEnd({ preempt_ms, migrate_ms, ends_ms, suppliers }, outages) {
+  const endMs = Math.min(...[preempt_ms, migrate_ms, ends_ms].filter(Boolean));
+  const outage = outages.find(({ node_id, at_ms }) => at_ms <= endMs && Object.values(suppliers).includes(node_id));
+  return [outage?.at_ms ?? (endMs < Infinity ? endMs : 0), outage];
+}
+
 export function allocationTable(allocations, { ofNode = false } = {}) {
+  const outages = queryOutages(allocations);
+  const end = (row) => {
+    const [endMs, outage] = findEnd(row, outages);
+    return stacked(moment(endMs), outage && h("span", { title: `The ${outage.cause} of ${outage.node_id}` }, outage.cause));
+  };
   return (ofNode ? pagedTable : table)(allocations, rowKey, [
     ["ID", (row) => allocationLink(row.id)],
     ["State", (row) => badge(row.state)],
@@ -101,7 +124,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
     ["Resources", demand],
     !ofNode && ["Node", (row) => nodeLink(row.node_id) || muted("–")],
     ["Started", (row) => moment(row.granted_ms)],
-    ["Ends", (row) => moment(row.preempt_ms || row.migrate_ms || row.ends_ms)],
+    ["Ends", end],
     ["", allocationAction, "actions"],
   ]);
 }
@@ -145,12 +168,16 @@ function estimateView({ likely, start_ms, unknown, message, assumptions }) {
 /** Returns one sentence for each independent cause of a wait, from the minimal blocker sets and any other shortage. */
 export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }) {
   const isShortage = ({ code, kind }) => kind && ["NO_CAPACITY", "NO_DEVICE"].includes(code);
+  const isState = ({ code }) => code === "NODE_STATE";
   const shortagesByPlace = new Map();
   const sentences = [];
   for (const set of sets) {
     const kinds = set.blockers.filter(isShortage).map(({ kind }) => kind);
-    const place = set.blockers.filter((each) => !isShortage(each)).map(qualifier).join("");
+    const place = qualifier(set.blockers.filter((each) => !isShortage(each)));
+    const hold = set.blockers.find(({ code }) => HOLD_CODES.includes(code));
     if (kinds.length) shortagesByPlace.set(place, [...(shortagesByPlace.get(place) ?? []), kinds.join(" with ")]);
+    else if (hold) sentences.push(describe(hold.code === "RESERVED" ? (blockers.find(({ code }) => code === "MAINTENANCE") ?? hold) : hold));
+    else if (set.blockers.some(isState)) sentences.push(`no node${qualifier(set.blockers.filter((each) => !isState(each)))} is ready`);
     else sentences.push(set.blockers.map(describe).join(", and "));
   }
   for (const [place, kinds] of shortagesByPlace) sentences.push(`no node${place} has enough free ${EITHER.format(new Set(kinds))}`);
@@ -162,20 +189,27 @@ export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }
   return [...new Set([...sentences, ...context.map(describe)])].map(capitalize);
 }
 
+/** Returns the main cause of a wait, without any advice. */
+export function mainReason(explanation) {
+  const { blockers, filtered, feasible_count, possible_deadlock, deadlock_unlikely } = explanation;
+  if (possible_deadlock && !deadlock_unlikely) return capitalize(possible_deadlock.split(";")[0]);
+  const [first = "It fits, and waits for its turn"] = reasons(explanation);
+  const unready = blockers.find(({ code, alternative }) => code === "NODE_NOT_READY" && !alternative);
+  if (!unready) return first;
+  const { subject, rule } = unready;
+  const hasFullNode = Object.entries(filtered).some(([filter, nodes]) => nodes && /^(capacity|device|reserved)/.test(filter));
+  if (feasible_count || hasFullNode || !filtered.state) return `${first}; ${subject} is ${rule}`;
+  return filtered.state === 1 ? `Its only node, ${subject}, is ${rule}` : `None of its nodes is ready: ${subject} is ${rule}`;
+}
+
 function describe({ code, rule, subject, message }) {
+  if (code === "NODE_NOT_READY" && message.includes("`")) return message + whoCan("READY");
   return rule && code.endsWith("_EXCEEDED") && message.startsWith(`${subject}:`) ? `quota ${message}` : message;
 }
 
-function qualifier({ code, subject }) {
-  if (code === "POOL") return ` in pool ${subject}`;
-  return code === "NODE_STATE" ? " that is ready" : ` that passes its ${words(code)} rule${subject && ` (${subject})`}`;
-}
-
-export function smallestChange({ changes }) {
-  // A large gang needs releases on many nodes. Its own page lists them all.
-  const hidden = changes.filter(({ what }) => what === "FREE").slice(RELEASES_SHOWN);
-  const texts = changes.map((each) => (each === hidden[0] ? `make ${count(hidden.length, "more release")}` : !hidden.includes(each) && each.message));
-  return texts.filter(Boolean).join(", and ").replace(/(first cancel or wait out .*), and first cancel or wait out/, "$1 and");
+function qualifier(filters) {
+  const clause = ({ code, subject }) => NODE_CLAUSES[code] ?? (code === "POOL" ? `is in pool ${subject}` : `passes its ${words(code)} rule${subject && ` (${subject})`}`);
+  return filters.length ? ` that ${BOTH.format(filters.map(clause))}` : "";
 }
 
 /** The full answer of Explain, for a pending or hypothetical request. */
@@ -183,12 +217,13 @@ export function explanationView(explanation) {
   const { verdict, never, chosen_node_id, changes, estimate, imposed_end_ms, reservation_id } = explanation;
   const [tone, headline] = VERDICTS[verdict];
   const section = (title, content) => h("div.section", h("h3", title), content);
-  const list = (texts) => h("ul", texts.map((text) => h("li", capitalize(text))));
+  const list = (texts) => h("ul", texts.map((text) => h("li", sentence(text))));
+  const steps = changes.filter(({ what }) => !RIVALS.includes(what)).map(({ what, message }) => message + whoCan(what));
+  const rivals = changes.filter(({ what }) => RIVALS.includes(what)).map(({ message }) => message);
   const causes = verdict === "MUST_WAIT" ? reasons(explanation) : [];
   const nodes = nodeFilters(explanation);
   return h(
     "div.explanation",
-    explanation.shortages.map((each) => h("div", shortageLine(each), holderTable(each))),
     h(
       "div.verdict",
       { class: tone },
@@ -199,8 +234,10 @@ export function explanationView(explanation) {
       never && h("span", capitalize(never.message)),
     ),
     causes.length > 0 && section("Why it waits", list(causes)),
-    changes.length > 0 && section("Smallest change that would admit it", list(changes.map(({ message }) => message))),
+    steps.length > 0 && section("Smallest change that would admit it", h("div.remedy", list(steps))),
+    rivals.length > 0 && h("p.hint.caveat", `Caveat: ${rivals.join("; ")}.`),
     estimate && section("Estimated start", estimateView(estimate)),
+    explanation.shortages.map((each) => h("div", shortageLine(each), holderTable(each))),
     nodes && section("Nodes", nodes),
   );
 }

@@ -1,7 +1,7 @@
 // Selects the time at which the fleet, queue and quotas are shown.
 
 import { h } from "../dom.js";
-import { DAY, duration } from "../format.js";
+import { DAY, duration, zoneName } from "../format.js";
 import { atParam, navigate, route, urlWith } from "../router.js";
 import { freshness, query } from "../store.js";
 
@@ -47,6 +47,7 @@ export function timeControl() {
         if (ms > 0 && ms < Date.now()) show(ms);
       },
     }),
+    h("small.muted", zoneName(route.at || end)),
     route.at ? h("a.button.primary", { href: urlWith({ at: "" }) }, "Back to live") : liveLabel(),
   );
 }
