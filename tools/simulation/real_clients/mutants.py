@@ -123,7 +123,7 @@ MUTANTS = {
         "needless-expiry", 3, edit(Acquirer._renewing, "if queued.expires_ms:", "if False:")
     ),
     "listing-renews-at-once": Mutant(
-        "overstay", 0, edit(Session.allocations_of, "renews_from = renews_from", "renews_from = 0")
+        "overstay", 3, edit(Session.allocations_of, "renews_from = renews_from", "renews_from = 0")
     ),
     "replacement-outlasts-dead-holder": Mutant("overstay", 14, _keep_replacements_until_deadline),
     "surge-ignores-lease": Mutant(

@@ -43,7 +43,7 @@ class ClientProcess:
     principal: str
     loop: ProcessLoop
     has_token: bool = False
-    """Whether it lacks a certificate, and so relies on followers to forward its calls."""
+    """Whether it lacks a certificate, and so follows no leader hints."""
     clock_error: float = 0.0
     """The seconds by which its wall clock is ahead."""
     is_dead: bool = False

@@ -148,7 +148,7 @@ class SimTransport:
             try:
                 reply = await dispatcher.unary(rpc, exchange.data, exchange.call)
             except NotLeader as error:
-                if not (self._process.has_token and error.leader):
+                if not error.leader:
                     raise
                 reply = await self._forward(exchange, error.leader.partition(":")[0])
         except (RaftallocError, TimeoutError) as error:

@@ -1,7 +1,7 @@
 """One run of the real Python client against simulated replicas, under a seeded schedule of faults.
 
 Everything from `ResourceManager` down to the transport is production code, and so is everything from the
-dispatcher down to Raft. gRPC, forwarding and the manager's thread are left out.
+dispatcher down to Raft. gRPC and the manager's thread are left out, and forwarding has a stand-in.
 """
 
 from __future__ import annotations

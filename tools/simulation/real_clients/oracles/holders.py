@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 UNCONFIRMED = "LEASE_UNCONFIRMED"
 WARNING_SECONDS = 0.1
 KNOWN_END_SECONDS = 3.1
+CLOCK_ERROR_MS = 20
+"""How far cluster time may be ahead of the simulation's."""
 REACTION_SECONDS = 0.15
 CONTACT_SECONDS = 6.0
 """The time that a call may take after a fault: the rest of a lost attempt's timeout, and a backoff."""
@@ -203,15 +205,15 @@ class HolderOracle:
         if block.is_resumption and grant.renewed_at < block.entered_at + grant.lease_seconds:
             return now > due_at + WARNING_SECONDS  # It has only estimated the lease's age.
         known_ms = [1000 * each.timestamp() for each in (member.ends_at, member.preempt_at) if each]
-        if grant.end_reason == LEASE_EXPIRED:
-            due_at = grant.ended_at
-        elif any(round(each) <= grant.ended_ms for each in known_ms):
+        if any(each <= grant.ended_ms + CLOCK_ERROR_MS for each in known_ms):
             # A grant that arrives late may not show how much of its duration has passed.
             delay = max(block.entered_at - grant.request.grants[0].granted_at, 0)
             learned_at = self._end_learned_at.setdefault((id(block), grant.id), now)
             asks_from = max(grant.ended_at + delay, learned_at, self._last_answer_at(block, grant))
             if not block.process.stopped.overlaps(grant.ended_at, now):
                 due_at = min(due_at, asks_from + KNOWN_END_SECONDS)
+        elif grant.end_reason == LEASE_EXPIRED:
+            due_at = grant.ended_at
         return now > due_at + WARNING_SECONDS
 
     def _last_answer_at(self, block: Call, grant: Grant) -> float:

@@ -5,7 +5,7 @@
 | foreign-write | No process changes a request that it has neither made nor resumed. |
 | early-release | A client releases or withdraws nothing that its program still uses or waits for. |
 | needless-expiry | A holder or waiter that can renew keeps its grant or its place. |
-| slow-renewal | A holder without a fault of its own reaches a new leader within four fifths of its lease period. |
+| slow-renewal | A holder without a fault of its own reaches a new leader within 85% of its lease period. |
 | slow-cleanup | Without a fault, a request and its replacements end within two seconds of leaving or cancelling. |
 | slow-call | Without a fault, a call returns within two seconds of its grant, its withdrawal or the end of its wait. |
 | outcome | A call returns its own request's members, and gives up only with a cause. |
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from tools.simulation.real_clients.oracles.base import Facts
 
 RENEWALS_PER_LEASE_MAX = 20
-RENEWAL_SHARE_MAX = 0.8
+RENEWAL_SHARE_MAX = 0.85
+"""With a token and a 10 s lease, a renewal is due after 3.3 s and can lose 5 s to a hung replica."""
 SLACK_SECONDS = 0.5
 
 
