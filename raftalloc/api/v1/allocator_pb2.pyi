@@ -2176,7 +2176,7 @@ class Change(_message.Message):
     (add capacity), READY (make a node ready), ADD (add a node or provider), FEWER (request fewer
     members), SHORTER (reduce the duration to `amount` ms), ATTRIBUTE (add the attribute to
     nodes), UNTHROTTLE (lower the node's measured use to `amount` thousandths), AHEAD (`amount`
-    pending requests ahead of this one must finish or be cancelled first) or OVERTAKING (likewise
+    pending requests ahead of this one could take the resources first) or OVERTAKING (likewise
     for later ones that could overtake it). DRAW means to submit the request with the reservation
     `subject`.
     """
