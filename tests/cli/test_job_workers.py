@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.cli.job import workers
 
-PROGRAM, RANK, POOL_WORKER = 10, 11, 12
+PROGRAM, RANK, POOL_WORKER, LATE_SUBPROCESS = 10, 11, 12, 13
 
 
 @pytest.fixture
@@ -18,6 +18,7 @@ def due_times(monkeypatch):
     monkeypatch.setattr(workers, "_handles_sigterm", lambda pid: pid != POOL_WORKER)
     monkeypatch.setattr(workers.host, "parent_id", lambda _: PROGRAM)
     monkeypatch.setattr(workers.host, "ancestors", lambda _: [])
+    monkeypatch.setattr(workers.host, "descendants", lambda _: [LATE_SUBPROCESS])
     monkeypatch.setattr(workers, "loop_time", lambda: now)
     now = 0.0
 
@@ -37,14 +38,21 @@ def due_times(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("grace_periods", "rank_s", "pool_s"),
+    ("grace_periods", "due_s"),
     [
-        pytest.param({0: 30}, 5, 15, id="default"),
-        pytest.param({0: 1}, 0.25, 0.5, id="no notice"),
-        pytest.param({0: 600}, 5, 300, id="long"),
-        pytest.param({0: math.inf, 1: math.inf}, 1.75, 5, id="repeated kill"),
-        pytest.param({0: math.inf, 1: 3}, 1.5, 2.5, id="kill before a short notice"),
+        pytest.param({0: 30}, 15, id="default"),
+        pytest.param({0: 1}, 0.5, id="no notice"),
+        pytest.param({0: 600}, 300, id="long"),
+        pytest.param({0: math.inf, 1: math.inf}, 5, id="repeated kill"),
+        pytest.param({0: math.inf, 1: 3}, 2.5, id="kill before a short notice"),
     ],
 )
-def test_workers_are_signalled_in_time_for_a_save(due_times, grace_periods, rank_s, pool_s):
-    assert due_times(grace_periods) == {RANK: rank_s, POOL_WORKER: pool_s}
+def test_worker_and_its_new_subprocess_are_signalled_in_time(due_times, grace_periods, due_s):
+    assert due_times(grace_periods) == {POOL_WORKER: due_s, LATE_SUBPROCESS: due_s}
+
+
+@pytest.mark.usefixtures("due_times")
+def test_worker_with_a_handler_is_not_spared():
+    spared = workers.SparedWorkers()
+    spared.select([PROGRAM, RANK, POOL_WORKER])
+    assert spared.pids == {POOL_WORKER}

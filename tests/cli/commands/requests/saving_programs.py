@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import time
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 received = []
@@ -64,19 +63,19 @@ def joblib_pool():
         save(workers.submit(os.getpid).result() == before)
 
 
+def work_until_stopped():
+    Path("ready").touch()
+    while not received:
+        time.sleep(0.02)
+
+
 def inherited_handler():
-    """The workers inherit a handler that only the program should run."""
-
-    def save_and_exit(*_):
-        use_default_action()
-        time.sleep(0.3)
-        save(multiprocessing.current_process().name)
-        sys.exit()
-
-    signal.signal(signal.SIGTERM, save_and_exit)
-    with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as workers:
-        workers.submit(abs, 1).result()
-        wait_for_sigterm()
+    """The worker inherits the handler, and stops when it gets the signal."""
+    handle_sigterm()
+    worker = multiprocessing.get_context("fork").Process(target=work_until_stopped)
+    worker.start()
+    worker.join()
+    save("after the task")
 
 
 def abandoned_worker():
@@ -136,7 +135,7 @@ def data_loader():
     while not Path("decoding").exists():
         time.sleep(0.02)
     wait_for_sigterm()
-    time.sleep(6)  # Any other worker with a handler would be signalled meanwhile.
+    time.sleep(1)
     save(os.waitpid(-1, os.WNOHANG))
 
 

@@ -71,7 +71,6 @@ PROGRAMS = {
     "forkserver pool": f"{SAVING} pool forkserver",
     "spawn pool": f"{SAVING} pool spawn",
     "joblib pool": f"{SAVING} joblib_pool",
-    "inherited handler": f"{SAVING} inherited_handler",
     "abandoned worker": f"{SAVING} abandoned_worker",
     "data loader": f"{SAVING} data_loader",
     "gunicorn": "gunicorn -c saving_programs.py -b unix:socket saving_programs:web_app",
@@ -79,6 +78,7 @@ PROGRAMS = {
 # These do not forward the signal, so without `run` their whole group gets it.
 LAUNCHERS = {
     "shell": f"sh -c '{SAVING} single; true'",
+    "inherited handler": f"{SAVING} inherited_handler",
     "subprocess of a worker": f"{SAVING} sweep",
     "subshell of a trap": f"bash -c 'trap : TERM; ({SAVING} single; echo next >>saved) & wait; wait'",
     "launcher without a handler": f"{SAVING} rank spawn",
