@@ -3,6 +3,7 @@
 import asyncio
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import AsyncMock
 
 import pytest
@@ -187,6 +188,23 @@ def test_early_members_are_renewed_while_the_rest_wait(manager):
     manager.acquire(cpu=2, agent_id="a", duration=3)
     array = manager.acquire(cpu=2, count=2, agent_id="b", wait=WAIT_TIMEOUT_S, lease_ttl=2)
     assert len(array.members) == 2
+
+
+@pytest.mark.slow
+def test_early_member_that_migrates_is_kept_while_the_rest_wait(manager):
+    manager.register_node("small", {"cpu": 1}, attributes={"zone": "a"})
+    wanted = {"cpu": 1, "count": 2, "constraints": ["zone=a"], "lease_ttl": 2}
+    manager.set_quota("b", {"cpu": 2})
+    blocker = manager.acquire(cpu=1, agent_id="b_1", constraints=["zone!=a"])
+    with ThreadPoolExecutor() as pool:
+        array = pool.submit(manager.acquire, **wanted, agent_id="b", wait=30)
+        while not (granted := manager.allocations_of("b", keep_alive=False)):
+            time.sleep(0.05)
+        manager.register_node("spare", {"cpu": 2}, attributes={"zone": "a"})
+        manager.migrate(granted[0].id, deadline=2)
+        time.sleep(6.5)  # An unrenewed replacement would end within two leases of the deadline.
+        blocker.release()
+        assert len(array.result().members) == 2
 
 
 def test_rebalance_reports_rejected_moves(manager, monkeypatch):

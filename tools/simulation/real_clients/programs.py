@@ -152,6 +152,9 @@ class Program:
                     handles.append(handle)
             self._record("resumes", f"{self._process.name} {[each.id for each in found]}")
             await self._hold_all(calls, handles)
+            for replacement in (each for each in found if each not in handles):
+                with suppress(Rejected):
+                    await replacement.release()
 
     async def show_status(self, agent_id: str) -> None:
         """List an agent's allocations in a script that ends within two seconds."""

@@ -12,6 +12,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.handles.keepalive import TIMEOUT_S_MIN, renewal_interval
 from raftalloc.client.handles.pending import live_members
+from raftalloc.client.handles.replacements import follow_migrations
 from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError
@@ -20,6 +21,7 @@ from raftalloc.tracing.switch import leave_trace
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raftalloc.api.v1 import types_pb2
     from raftalloc.client.client import Client
 
 _EARLY_FRACTION: Final = 0.25
@@ -70,12 +72,21 @@ class WaitRenewals:
     ) -> None:
         """Renew an array's granted members, which have no handle yet, until cancelled."""
         renew = self._client.allocator.renew
+        replacement_ids: set[int] = set()
         await asyncio.sleep(0 if at_once else renewal_interval(ttl_s))
         while True:
             with suppress(RaftallocError), self._client._router.renewing(ttl_s):
-                members = await live_members(self._client, request_id, agent_id)
+                members = list(await live_members(self._client, request_id, agent_id))
+                # A replacement is not listed under the request, and outlives its original.
+                replacement_ids.update(filter(None, (each.replacement_id for each in members)))
+                members += await self._live_replacements(replacement_ids)
                 await asyncio.gather(*map(renew, map(build_renew_request, members)))
             await asyncio.sleep(renewal_interval(ttl_s))
+
+    async def _live_replacements(self, ids: set[int]) -> list[types_pb2.Allocation]:
+        """Follow each replacement through any later migrations, and return the live ones."""
+        found = await asyncio.gather(*(follow_migrations(self._client, each) for each in ids))
+        return [each for each in found if each.fencing_token and each.state != each.STATE_ENDED]
 
     def _start_group(self, ttl_s: float, delay_s: float) -> _Group:
         group = _Group(loop_time() + _EARLY_FRACTION * delay_s)

@@ -72,7 +72,9 @@ class RequestOracle:
         if grant and grant.replacement and grant.ends_ms != grant.event.ends_ms:
             return  # Extending a replacement does not lengthen a lease that the original's end cut short.
         if grant and grant.original and _is_superseded(grant, call):
-            return  # The request lapsed before its caller saw it, and the caller has made another.
+            return  # The request lapsed before its caller saw it, so the caller makes another.
+        if grant and call.handle is None and _is_unseen_migration(grant):
+            return  # A waiting array learns of a member's migration only when it next renews that member.
         if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
             return  # It may not read the replacement.
         renewed_at = grant.renewed_at if grant else end.request.wait_renewed_at
@@ -151,9 +153,14 @@ class RequestOracle:
         """Return whether the holder missed two migrations, and so leaves the allocation between them to expire."""
         if grant.original is None or grant.call is None:
             return False
-        is_missed = self._facts.has_fault(grant.call.process, grant.granted_at, grant.granted_at)
-        is_skipped = is_missed and grant.has_had_replacement and not grant.client_renewals
-        return is_skipped or self._was_skipped(grant.original)
+        call = grant.call
+        is_missed = any(
+            self._facts.has_fault(call.process, grant.granted_at, each.granted_at)
+            for each in grant.request.grants
+            if each.original is grant
+        )
+        is_renewed = any(each > call.entered_at for each in grant.client_renewals)
+        return (is_missed and not is_renewed) or self._was_skipped(grant.original)
 
     def _check_cleanup(self, call: Call | None, subject: str) -> None:
         if call is None or call.keeps_grant or call.ended_at == math.inf:
@@ -215,10 +222,18 @@ def _may_be_orphan(request: Request) -> bool:
     return any(each is None or each.is_dead or each.is_closed for each in request.owners)
 
 
+def _is_unseen_migration(grant: Grant) -> bool:
+    original = grant.original
+    if original is None:
+        return False
+    is_seen = any(each > grant.granted_at for each in original.client_renewals)
+    return not is_seen or _is_unseen_migration(original)
+
+
 def _is_superseded(grant: Grant, call: Call) -> bool:
     has_lapsed = LEASE_EXPIRED in {
         each.end_reason for each in grant.request.grants if each is not grant
     }
     held_ids = {each.id for each in call.members}
     is_unused = held_ids.isdisjoint(each.id for each in grant.request.grants)
-    return has_lapsed and bool(held_ids) and is_unused
+    return has_lapsed and is_unused
