@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 
 import httpx
 import pytest
@@ -66,6 +67,14 @@ def post(client):
 
 def bills(limiter):
     return settled(limiter, ("input", "output"))
+
+
+def test_hook_can_serialize_the_extensions():
+    logged = []
+    hooks = {"request": [lambda request: logged.append(json.dumps(request.extensions))]}
+    client = httpx.Client(transport=answering(), event_hooks=hooks)
+    assert post(rate_limited(client, named(SyncRateLimiter))).is_success
+    assert len(logged) == 1
 
 
 @each_kind
