@@ -117,17 +117,20 @@ def _release_starts_others(state: State, change: Change) -> bool:
     holders = allocations_on(state, state.fleet.row(change.subject))
     held = releases_of(state, holders, np.zeros_like(holders))
     rows, positions = np.unique(held.rows, return_inverse=True)
-    free = state.fleet.matrix.free[rows]
+    before = state.fleet.matrix.free[rows]
+    after = before.copy()
     is_kind = held.slots >= 0
-    np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
-    free = free[state.fleet.is_node[rows]]
+    np.add.at(after, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
     columns = [each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE]
     slots = np.flatnonzero(buckets.all_slots())
     work.spend(200 + len(slots))
     slots = slots[buckets.needs(slots, [kinds.column(change.kind)])[:, 0] == 0]
     needs = buckets.needs(slots, columns)
-    fits = needs.any(axis=1) & (needs <= free[:, columns].max(axis=0, initial=0)).all(axis=1)
-    return bool(fits.any())
+    on_nodes = np.ix_(state.fleet.is_node[rows], columns)
+    fits_before = (needs <= before[on_nodes].max(axis=0, initial=0)).all(axis=1)
+    fits_after = (needs <= after[on_nodes].max(axis=0, initial=0)).all(axis=1)
+    # Work that already fits is waiting for something else, such as its quota.
+    return bool((fits_after & ~fits_before).any())
 
 
 def name_rivals(request_ids: Sequence[int], count: int) -> str:

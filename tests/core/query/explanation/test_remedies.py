@@ -66,6 +66,16 @@ def test_request_that_lacks_only_a_provider_has_no_rival_for_nodes():
     assert own not in harness.state.queue.requests
 
 
+def test_request_that_waits_for_its_quota_brings_no_rival_for_nodes_back():
+    harness = Harness(node("n", cpu=8000), provider("p", db_connections=2000), quota("q", cpu=1000))
+    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000))
+    harness.submit(allocate("q", cpu=1000))
+    queue(harness, cpu=8000)
+    queue(harness, "q", cpu=1000)
+    own = queue(harness, cpu=1000, db_connections=1000)
+    assert remedy(harness, own) == ["release 1 connection on p"]
+
+
 def test_waiting_migration_is_a_rival_only_for_what_it_needs():
     harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
     harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
