@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 _SINGLE_READS_MAX: Final = 128
 """For more suppliers, page through the fleet."""
+_PAST_READS_MAX: Final = 4
+"""The same for a past state, whose reads count against a principal's limit on calls."""
 
 
 class Outage(NamedTuple):
@@ -37,7 +39,8 @@ async def read_suppliers(
     """Read nodes and providers, except those that are gone or hidden from the caller."""
     wanted = set(node_ids)
     nodes: list[fleet_pb2.Node] = []
-    for node_id in wanted if len(wanted) <= _SINGLE_READS_MAX else ("",):
+    reads_max = _PAST_READS_MAX if at_index or at_time_ms else _SINGLE_READS_MAX
+    for node_id in wanted if len(wanted) <= reads_max else ("",):
         request = fleet_pb2.ListNodesRequest(
             node_id=node_id, at_index=at_index, at_time_ms=at_time_ms
         )

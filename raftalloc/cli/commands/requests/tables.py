@@ -77,9 +77,8 @@ def _format_end(
     format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
         return _format_wait_deadline(allocation, format_time)
-    end_ms, outage = _find_end(allocation, outages)
-    # In a pipe, the column holds only a timestamp.
-    return format_time(end_ms) + (f" ({outage.cause})" if outage and output.is_brief() else "")
+    end_ms, _ = _find_end(allocation, outages)
+    return format_time(end_ms)
 
 
 def _find_end(
@@ -94,14 +93,18 @@ def _find_end(
     return end_ms, None
 
 
-def _describe_end(allocation: types_pb2.Allocation, outages: Sequence[Outage]) -> str:
+def _describe_end(
+    allocation: types_pb2.Allocation, outages: Sequence[Outage]
+) -> list[tuple[str, str]]:
+    """Return the row of the end, and that of an outage that causes it."""
     if allocation.ended_ms:
-        return output.format_brief_time(allocation.ends_ms)
+        return [("ends", output.format_brief_time(allocation.ends_ms))]
     end_ms, outage = _find_end(allocation, outages)
     time = output.format_brief_time(end_ms)
     if outage:
-        return f"{time}, for the {outage.cause} of {outage.node_id}"
-    return f"{time}, if a reservation needs its resources" if allocation.end_imposed else time
+        return [("ends", time), ("cause of end", f"{outage.cause} of {outage.node_id}")]
+    imposed = ", if a reservation needs its resources" if allocation.end_imposed else ""
+    return [("ends", time + imposed)]
 
 
 def _format_wait_deadline(request: types_pb2.Allocation, format_time: Callable[[int], str]) -> str:
@@ -129,7 +132,7 @@ def print_allocation(allocation: types_pb2.Allocation, outages: Sequence[Outage]
         ("wait deadline", _format_wait_deadline(allocation, output.format_brief_time)),
         ("granted", output.format_brief_time(allocation.granted_ms)),
         ("lease until", output.format_brief_time(allocation.expires_ms)),
-        ("ends", _describe_end(allocation, outages)),
+        *_describe_end(allocation, outages),
         ("ended", output.format_brief_time(allocation.ended_ms)),
         ("ended by", allocation.terminated_by),
         ("reason given", allocation.termination_reason),

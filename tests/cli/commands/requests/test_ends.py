@@ -1,8 +1,11 @@
 """The end that `allocation show` and `allocation list` give for work on a node that goes out of service."""
 
+import re
+
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.errors import Forbidden
 
 HOUR_MS = 3_600_000
 DRAINING = {"state": "STATE_DRAINING", "drain_deadline_ms": 3 * HOUR_MS}
@@ -14,14 +17,18 @@ RETURNING = {
 }
 
 
+def read_rows(result):
+    return dict(re.findall(r"(?m)^(\S.*?) {2,}(.*?) *$", result.stdout))
+
+
 @pytest.mark.parametrize(
     ("nodes", "hours", "end", "reason"),
     [
-        ({"n": DRAINING}, 6, "03:00", ", for the drain of n"),
-        ({"n": DRAINING}, 0, "03:00", ", for the drain of n"),
+        ({"n": DRAINING}, 6, "03:00", "drain of n"),
+        ({"n": DRAINING}, 0, "03:00", "drain of n"),
         ({"n": DRAINING}, 1, "01:00", ""),
         ({"n": {"state": "STATE_DRAINING"}}, 6, "06:00", ""),
-        ({"n": DRAINING, "db": BOOKED}, 6, "02:00", ", for the maintenance of db"),
+        ({"n": DRAINING, "db": BOOKED}, 6, "02:00", "maintenance of db"),
         ({"n": RETURNING}, 6, "06:00", ""),
     ],
     ids=["drain", "no duration", "ends in time", "no deadline", "provider", "open window"],
@@ -42,7 +49,33 @@ def test_earliest_end_is_shown_with_its_reason(fake_cluster, raftalloc, nodes, h
     fake_cluster.respond("Get", allocator_pb2.GetResponse(allocation=allocation))
     fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=[allocation]))
     time = f"1970-01-01 {end}:00.000Z"
-    assert f"ends {time}{reason}" in [
-        " ".join(line.split()) for line in raftalloc("allocation", "show", "7").stdout.splitlines()
-    ]
+    rows = read_rows(raftalloc("allocation", "show", "7"))
+    assert rows["ends"] == time
+    assert rows.get("cause of end", "") == reason
     assert f"{time}  " in raftalloc("allocation", "list").stdout
+
+
+def live_on(node_id, allocation_id=7):
+    return types_pb2.Allocation(id=allocation_id, state="STATE_LIVE", suppliers={"cpu": node_id})
+
+
+def test_drain_does_not_end_the_work_of_another_node(fake_cluster, raftalloc):
+    nodes = [fleet_pb2.Node(node_id="n", **DRAINING), fleet_pb2.Node(node_id="other")]
+    allocations = [live_on("n"), live_on("other", 8)]
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse(nodes=nodes))
+    fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=allocations))
+    assert raftalloc("allocation", "list").stdout.count("03:00:00") == 1
+
+
+def test_allocation_is_shown_to_a_caller_that_may_not_read_nodes(fake_cluster, raftalloc):
+    fake_cluster.respond("ListNodes", Forbidden("no permission view"))
+    fake_cluster.respond("Get", allocator_pb2.GetResponse(allocation=live_on("n")))
+    assert raftalloc("allocation", "show", "7").exit_code == 0
+
+
+def test_past_listing_reads_many_nodes_in_one_call(fake_cluster, raftalloc):
+    allocations = [live_on(f"n{number}", number) for number in range(1, 100)]
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
+    fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=allocations))
+    assert raftalloc("at", "--time", "2027-01-01T00:00Z", "allocations").exit_code == 0
+    assert len(fake_cluster.requests("ListNodes")) == 1
