@@ -126,9 +126,9 @@ def _release_starts_others(state: State, change: Change) -> bool:
     work.spend(200 + len(slots))
     slots = slots[buckets.needs(slots, [kinds.column(change.kind)])[:, 0] == 0]
     needs = buckets.needs(slots, columns)
-    on_nodes = np.ix_(state.fleet.is_node[rows], columns)
-    fits_before = (needs <= before[on_nodes].max(axis=0, initial=0)).all(axis=1)
-    fits_after = (needs <= after[on_nodes].max(axis=0, initial=0)).all(axis=1)
+    is_node = state.fleet.is_node[rows]
+    fits_before = (needs <= before[is_node][:, columns].max(axis=0, initial=0)).all(axis=1)
+    fits_after = (needs <= after[is_node][:, columns].max(axis=0, initial=0)).all(axis=1)
     # Work that already fits is waiting for something else, such as its quota.
     return bool((fits_after & ~fits_before).any())
 
