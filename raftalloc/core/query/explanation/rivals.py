@@ -104,33 +104,8 @@ def _lacks_only_providers(
     )
     if not (changes and all(are_to_providers)):
         return False
-    if any(each.what == FREE and _release_starts_others(state, each) for each in changes):
-        return False
     on_node = replace(demand, provider_parts=())
     return not depends_on_plans(state, queued, on_node, changes, np.zeros(0, np.int64))
-
-
-def _release_starts_others(state: State, change: Change) -> bool:
-    """Return whether a provider's holders leave room on a node for work that does not need the provider."""
-    kinds = state.kinds
-    buckets = state.queue.buckets
-    holders = allocations_on(state, state.fleet.row(change.subject))
-    held = releases_of(state, holders, np.zeros_like(holders))
-    rows, positions = np.unique(held.rows, return_inverse=True)
-    before = state.fleet.matrix.free[rows]
-    after = before.copy()
-    is_kind = held.slots >= 0
-    np.add.at(after, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
-    columns = [each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE]
-    slots = np.flatnonzero(buckets.all_slots())
-    work.spend(200 + len(slots))
-    slots = slots[buckets.needs(slots, [kinds.column(change.kind)])[:, 0] == 0]
-    needs = buckets.needs(slots, columns)
-    is_node = state.fleet.is_node[rows]
-    fits_before = (needs <= before[is_node][:, columns].max(axis=0, initial=0)).all(axis=1)
-    fits_after = (needs <= after[is_node][:, columns].max(axis=0, initial=0)).all(axis=1)
-    # Work that already fits is waiting for something else, such as its quota.
-    return bool((fits_after & ~fits_before).any())
 
 
 def name_rivals(request_ids: Sequence[int], count: int) -> str:
@@ -141,7 +116,7 @@ def name_rivals(request_ids: Sequence[int], count: int) -> str:
 
 
 class _RivalSearch:
-    """One request against the queue. If it `has_node`, it competes only for providers and quotas."""
+    """One request against the queue. If it `has_node`, only a release can bring it rivals for nodes."""
 
     def __init__(
         self,
@@ -204,8 +179,10 @@ class _RivalSearch:
         other_requests: RequestMask = self._request_ids != self._queued.request_id
         quota_requests = other_requests & self._requests_in(quota_buckets)
         supplier_buckets = self._shares_providers()
-        if not self._has_node:
-            supplier_buckets |= self._shares_nodes(among=~supplier_buckets)
+        node_buckets = ~supplier_buckets
+        if self._has_node:
+            node_buckets &= self._fits_after_release()
+        supplier_buckets |= self._shares_nodes(among=node_buckets)
         supplier_requests = other_requests & ~quota_requests & self._requests_in(supplier_buckets)
         if supplier_requests.any():
             blocked_buckets = self._waits_for_own_quota(self._buckets_of(supplier_requests))
@@ -214,6 +191,26 @@ class _RivalSearch:
         if supplier_requests.any() and self._depends_on_suppliers(quota_requests):
             return quota_requests | supplier_requests
         return quota_requests
+
+    def _fits_after_release(self) -> BucketMask:
+        """Select the buckets that may fit a node once the provider's holders have left it."""
+        state = self._state
+        kinds = state.kinds
+        freed = [state.fleet.row(each.subject) for each in self._changes if each.what == FREE]
+        if not freed:
+            return np.zeros(len(self._slots), np.bool_)
+        holders = np.unique(np.concatenate([allocations_on(state, row) for row in freed]))
+        held = releases_of(state, holders, np.zeros_like(holders))
+        rows, positions = np.unique(held.rows, return_inverse=True)
+        free = state.fleet.matrix.free[rows]
+        is_kind = held.slots >= 0
+        np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
+        columns = [
+            each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE
+        ]
+        most_free = free[state.fleet.is_node[rows]][:, columns].max(axis=0, initial=0)
+        fits: BucketMask = (self._buckets.needs(self._slots, columns) <= most_free).all(axis=1)
+        return fits
 
     def _depends_on_suppliers(self, quota_requests: RequestMask) -> bool:
         if self._fleet_changes:

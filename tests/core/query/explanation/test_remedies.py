@@ -76,6 +76,21 @@ def test_request_that_waits_for_its_quota_brings_no_rival_for_nodes_back():
     assert remedy(harness, own) == ["release 1 connection on p"]
 
 
+@pytest.mark.parametrize(
+    "rival",
+    [
+        pytest.param({"cpu": 6000}, id="quota that the release frees"),
+        pytest.param({"cpu": 3000, "count": 2, "gang": True}, id="gang"),
+    ],
+)
+def test_request_that_the_release_would_start_is_a_rival_for_the_node(rival):
+    harness = Harness(node("n", cpu=8000), provider("p", db_connections=2000), quota("q", cpu=6000))
+    harness.submit(allocate("q", cpu=2000, db_connections=2000))
+    rival_id = queue(harness, "q", **rival)
+    own = queue(harness, "other", cpu=4000, db_connections=1000)
+    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})")
+
+
 def test_waiting_migration_is_a_rival_only_for_what_it_needs():
     harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
     harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
