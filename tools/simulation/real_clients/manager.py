@@ -26,6 +26,13 @@ class _Thread:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.is_stopped = False
+        self._tasks: list[asyncio.Task[Any]] = []
+
+    def stop(self) -> None:
+        """Cancel the calls in progress, as the real thread does."""
+        self.is_stopped = True
+        for task in self._tasks:
+            task.cancel()
 
     async def call(
         self, coroutine: Coroutine[Any, Any, Any], undo: Callable[[Any], Any] | None = None
@@ -48,7 +55,8 @@ class _Thread:
     def _start(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         context = contextvars.copy_context()
         context.run(_IS_ON_THREAD.set, True)
-        return self.loop.create_task(coroutine, context=context)
+        self._tasks.append(self.loop.create_task(coroutine, context=context))
+        return self._tasks[-1]
 
     async def _abort(self, task: asyncio.Task[Any], undo: Callable[[Any], Any] | None) -> None:
         task.cancel()
@@ -93,7 +101,7 @@ class SimManager(ResourceManager):
         self._is_closed = True
         thread = self._simulated.thread
         await thread.call(self._simulated.background.aclose())
-        thread.is_stopped = True
+        thread.stop()
 
     def _connect(self) -> Any:
         if self._is_closed:

@@ -73,6 +73,8 @@ class RequestOracle:
             return  # Extending a replacement does not lengthen a lease that the original's end cut short.
         if grant and grant.original and _is_superseded(grant, call):
             return  # The request lapsed before its caller saw it, so the caller makes another.
+        if grant and self._was_skipped(grant):
+            return
         if grant and call.handle is None and _is_unseen_migration(grant):
             return  # A waiting array learns of a member's migration only when it next renews that member.
         if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
@@ -141,9 +143,11 @@ class RequestOracle:
         now = self._facts.now
         if grant.lease_seconds and now > (due_at := _latest_expiry(grant)):
             outages = self._facts.outages
-            outage_seconds = outages.seconds_within(grant.request.made_at, now)
+            # A leader may make up for a stall only later, and then extends newer leases too.
+            since = grant.request.made_at - grant.lease_seconds
+            outage_seconds = outages.seconds_within(since, now)
             # A new leader counts each outage from the last entry in the log, and adds time to reconnect.
-            outage_seconds += outages.count_within(grant.request.made_at, now) * grant.lease_seconds
+            outage_seconds += outages.count_within(since, now) * grant.lease_seconds
             if now > due_at + outage_seconds + SLACK_SECONDS:
                 self._report(
                     "overstay", f"{grant.id} of {grant.request.agent_id} outlasts its lease"
