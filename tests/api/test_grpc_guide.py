@@ -189,4 +189,4 @@ def test_example_keeps_its_lease_while_one_replica_fails(tmp_path):
         site.check_lease_and_place_survive(lambda: frozen.send_signal(signal.SIGSTOP))
 
         history = site.command("events", "history", "--agent", "crawler-0", "--json").stdout
-        assert history.count("RELEASED") == 6
+        assert [row["end_reason"] for row in json.loads(history)["rows"]] == ["RELEASED"] * 6
