@@ -98,7 +98,7 @@ def _lacks_only_providers(
     state: State, queued: Queued, demand: Demand, changes: tuple[Change, ...]
 ) -> bool:
     """Return whether every change is to a provider, and the rest of the request fits a node now."""
-    kinds = {state.kinds.names[column] for column, _ in demand.provider_parts}
+    kinds = [state.kinds.names[column] for column, _ in demand.provider_parts]
     are_to_providers = (
         each.what in records.FLEET_CHANGES and each.kind in kinds for each in changes
     )
