@@ -179,10 +179,8 @@ class _RivalSearch:
         other_requests: RequestMask = self._request_ids != self._queued.request_id
         quota_requests = other_requests & self._requests_in(quota_buckets)
         supplier_buckets = self._shares_providers()
-        node_buckets = ~supplier_buckets
-        if self._has_node:
-            node_buckets &= self._fits_after_release()
-        supplier_buckets |= self._shares_nodes(among=node_buckets)
+        if not self._has_node or self._release_starts_others(among=~supplier_buckets):
+            supplier_buckets |= self._shares_nodes(among=~supplier_buckets)
         supplier_requests = other_requests & ~quota_requests & self._requests_in(supplier_buckets)
         if supplier_requests.any():
             blocked_buckets = self._waits_for_own_quota(self._buckets_of(supplier_requests))
@@ -191,6 +189,11 @@ class _RivalSearch:
         if supplier_requests.any() and self._depends_on_suppliers(quota_requests):
             return quota_requests | supplier_requests
         return quota_requests
+
+    def _release_starts_others(self, among: BucketMask) -> bool:
+        """Return whether the release may start other work on the request's nodes, which can move any plan."""
+        starting = self._shares_nodes(among=among & self._fits_after_release())
+        return bool((starting & ~self._waits_for_own_quota(starting)).any())
 
     def _fits_after_release(self) -> BucketMask:
         """Select the buckets that may fit a node once the provider's holders have left it."""

@@ -391,6 +391,7 @@ SEEDS_BY_SIDE_EFFECT = {
     "own_plan_before_resubmitting": 4001346,
     "plan_of_another_kind_before_a_reservation": 4001956,
     "holder_of_a_provider_frees_a_node": 1170,
+    "freed_node_moves_a_plan": 1963,
 }
 
 
