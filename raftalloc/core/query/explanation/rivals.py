@@ -80,7 +80,8 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
     waits = list(work.counted(state.waits.by_id.values(), 1))
     has_node = isinstance(demand, Demand) and _lacks_only_providers(state, option, demand, changes)
     if has_node:
-        waits = [wait for wait in waits if any(each.kind in dict(wait.demand) for each in changes)]
+        room = _room_after_release(state, changes)
+        waits = [wait for wait in waits if _may_use_release(dict(wait.demand), changes, room)]
     if state.queue.requests and isinstance(demand, Demand):
         rivals = _RivalSearch(state, option, demand, changes, has_node=has_node).find_rivals()
         found = [
@@ -106,6 +107,32 @@ def _lacks_only_providers(
         return False
     on_node = replace(demand, provider_parts=())
     return not depends_on_plans(state, queued, on_node, changes, np.zeros(0, np.int64))
+
+
+def _room_after_release(state: State, changes: tuple[Change, ...]) -> dict[str, int]:
+    """Return the most of each kind that a node has free once the provider's holders have left it."""
+    kinds = state.kinds
+    freed = [state.fleet.row(each.subject) for each in changes if each.what == FREE]
+    if not freed:
+        return {}
+    holders = np.unique(np.concatenate([allocations_on(state, row) for row in freed]))
+    held = releases_of(state, holders, np.zeros_like(holders))
+    rows, positions = np.unique(held.rows, return_inverse=True)
+    free = state.fleet.matrix.free[rows]
+    is_kind = held.slots >= 0
+    np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
+    most_free = free[state.fleet.is_node[rows]].max(axis=0, initial=0)
+    columns = (each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE)
+    return {kinds.names[each]: most_free.item(each) for each in columns}
+
+
+def _may_use_release(
+    amounts: dict[str, int], changes: tuple[Change, ...], room: dict[str, int]
+) -> bool:
+    """Return whether a waiting migration or reservation needs the provider, or fits the freed `room`."""
+    if any(each.kind in amounts for each in changes):
+        return True
+    return bool(room) and all(amounts.get(kind, 0) <= free for kind, free in room.items())
 
 
 def name_rivals(request_ids: Sequence[int], count: int) -> str:
@@ -192,28 +219,12 @@ class _RivalSearch:
 
     def _release_starts_others(self, among: BucketMask) -> bool:
         """Return whether the release may start other work on the request's nodes, which can move any plan."""
-        starting = self._shares_nodes(among=among & self._fits_after_release())
+        room = _room_after_release(self._state, self._changes)
+        if not room:
+            return False
+        needs = self._buckets.needs(self._slots, [self._state.kinds.column(each) for each in room])
+        starting = self._shares_nodes(among=among & (needs <= list(room.values())).all(axis=1))
         return bool((starting & ~self._waits_for_own_quota(starting)).any())
-
-    def _fits_after_release(self) -> BucketMask:
-        """Select the buckets that may fit a node once the provider's holders have left it."""
-        state = self._state
-        kinds = state.kinds
-        freed = [state.fleet.row(each.subject) for each in self._changes if each.what == FREE]
-        if not freed:
-            return np.zeros(len(self._slots), np.bool_)
-        holders = np.unique(np.concatenate([allocations_on(state, row) for row in freed]))
-        held = releases_of(state, holders, np.zeros_like(holders))
-        rows, positions = np.unique(held.rows, return_inverse=True)
-        free = state.fleet.matrix.free[rows]
-        is_kind = held.slots >= 0
-        np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
-        columns = [
-            each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE
-        ]
-        most_free = free[state.fleet.is_node[rows]][:, columns].max(axis=0, initial=0)
-        fits: BucketMask = (self._buckets.needs(self._slots, columns) <= most_free).all(axis=1)
-        return fits
 
     def _depends_on_suppliers(self, quota_requests: RequestMask) -> bool:
         if self._fleet_changes:

@@ -91,6 +91,17 @@ def test_request_that_the_release_would_start_is_a_rival_for_the_node(rival):
     assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})")
 
 
+def test_waiting_migration_that_would_fill_the_freed_node_is_a_rival():
+    harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
+    harness.submit(node("n", cpu=8000), provider("p", db_connections=1000))
+    harness.submit(allocate(cpu=4000, db_connections=1000))
+    harness.submit(commands.Drain("old", harness.state.now_ms + HOUR, moves=True))
+    assert remedy(harness, queue(harness, cpu=1000, db_connections=1000)) == [
+        "release 1 connection on p",
+        "waiting migrations and reservations are ahead of it (1)",
+    ]
+
+
 def test_waiting_migration_is_a_rival_only_for_what_it_needs():
     harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
     harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
