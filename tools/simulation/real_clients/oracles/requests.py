@@ -73,8 +73,8 @@ class RequestOracle:
             return  # Extending a replacement does not lengthen a lease that the original's end cut short.
         if grant and grant.original and _is_superseded(grant, call):
             return  # The request lapsed before its caller saw it, so the caller makes another.
-        if grant and self._was_skipped(grant):
-            return
+        if grant and self._was_skipped(grant) and all(each.id != grant.id for each in call.members):
+            return  # The holder has gone on to a later replacement.
         if grant and call.handle is None and _is_unseen_migration(grant):
             return  # A waiting array learns of a member's migration only when it next renews that member.
         if grant and grant.original and call.process.principal == ALLOCATE_ONLY:
