@@ -1,4 +1,4 @@
-# Build from the repository root: docker build -f deploy/Dockerfile -t raftalloc:0.11.0 .
+# Build from the repository root: docker build -f deploy/Dockerfile -t raftalloc:0.12.0 .
 FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md ./

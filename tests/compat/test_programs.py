@@ -79,15 +79,8 @@ ALLOCATORS = {
     "used embedded data": "embedded",
 }
 
-_TAKEOVER = {
-    "acquire_retry_after_death": (True, "a retry shared the earlier caller's fencing token")
-}
 _IGNORED_CLIENT = (1, "the methods ignored the program's own `client`")
 DIFFERENCES = {
-    "0.9.0": {
-        **_TAKEOVER,
-        "resume_late": (0, "a resumed lease was first renewed after the usual interval"),
-    },
     "0.10.0": {
         "status_script": ("renewed", "listing renewed a lease at once if that was due"),
         "client_patched": _IGNORED_CLIENT,
@@ -95,6 +88,7 @@ DIFFERENCES = {
         "client_overridden": _IGNORED_CLIENT,
         "hold_short_lease": ("LEASE_EXPIRED", "the client waited 12 seconds for a hung replica"),
     },
+    "0.11.0": {},
 }
 """By release and program, the result in that release and its reason."""
 

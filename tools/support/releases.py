@@ -21,6 +21,7 @@ RELEASES = {
     "0.8.0": "d018829068d2af84b7c835c1d8b9375b715f8c35",
     "0.9.0": "5d268dd9b650879bc11652a966bb8f799745af9a",
     "0.10.0": "61171db89d11eb783d796694eb127791a85a66d1",
+    "0.11.0": "4b3214a83748de04d2f9a51d70e7c193dd2b2b37",
 }
 """The commit of each version. Only add to this: every later version must run beside all of them."""
 RULES_VERSIONS = {
@@ -34,6 +35,7 @@ RULES_VERSIONS = {
     "0.8.0": 8,
     "0.9.0": 9,
     "0.10.0": 10,
+    "0.11.0": 11,
 }
 """The newest rules version of each release."""
 

@@ -56,7 +56,7 @@ from tools.bench.support.children import ROOT
 from tools.support import releases
 
 NAME: Final = "busy"
-BASELINE: Final = "0.10.0"
+BASELINE: Final = "0.11.0"
 AGENTS: Final = 2_000
 LOAD_SECONDS: Final = 15
 CALLER_ROUNDS: Final = 4

@@ -30,7 +30,7 @@ from tools.support.kubernetes.plane import INSTALL, control_plane, missing_progr
 
 NAME = "kubernetes"
 NODES, BACKLOG = 1_000, 5_000
-BASELINE = "0.10.0"
+BASELINE = "0.11.0"
 
 
 def build_pods(count, **spec):
