@@ -7,9 +7,10 @@ starts with `*` follows the clock: it skips the gap and fires in both passes.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
-from datetime import UTC, datetime, tzinfo
-from itertools import islice, pairwise, takewhile
+from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import filterfalse, islice, pairwise, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo
 
@@ -20,6 +21,8 @@ from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.errors import InvalidRequest
 
 LENGTH_MAX: Final = 200
+SEARCH_YEARS: Final = 50
+"""Any day that a schedule can name recurs within 40 years."""
 _MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -53,15 +56,66 @@ def parse_schedule(text: str) -> str:
     return schedule
 
 
+def check_fires(schedule: str, zone: str, after_ms: int) -> None:
+    """Raise InvalidRequest if clock changes skip every time of a valid schedule."""
+    if next(starts_after(schedule, zone, after_ms), None) is None:
+        problem = f"{schedule!r} never fires in {zone}, whose clock changes skip those times"
+        raise InvalidRequest("cron", problem, "use another hour")
+
+
 def starts_after(schedule: str, zone: str, after_ms: int) -> Iterator[int]:
-    """Yield a schedule's times after `after_ms`, in strictly ascending epoch ms."""
+    """Yield a schedule's times in the `SEARCH_YEARS` after `after_ms`, in strictly ascending epoch ms."""
     timezone: tzinfo = UTC if zone == "UTC" else ZoneInfo(zone)
-    for moment in CronSim(schedule, datetime.fromtimestamp(after_ms // 1000, timezone)):
-        work.spend(50)
-        start_ms = int(moment.timestamp()) * 1000
-        if start_ms > after_ms:  # The first pass of a repeated hour may be over.
+    after = datetime.fromtimestamp(after_ms // 1000, timezone)
+    minute, hour, *_ = schedule.split()
+    follows_clock = minute.startswith("*") or hour.startswith("*")
+    resolve = _every_pass if follows_clock else _first_pass
+    for start_ms in resolve(_local_times(schedule, after)):
+        if start_ms > after_ms:
             after_ms = start_ms
             yield start_ms
+
+
+def _local_times(schedule: str, after: datetime) -> Iterator[datetime]:
+    """Yield the matching local times, including those that a clock change skips.
+
+    cronsim gets no time zone: it assumes changes of whole hours on the hour, and can loop on others.
+    """
+    # The earlier times of a repeated hour may have a second pass to come.
+    repeat_ms = _epoch_ms(after, fold=1) - _epoch_ms(after, fold=after.fold)
+    since = after.replace(tzinfo=None) - timedelta(milliseconds=repeat_ms)
+    for local in work.counted(CronSim(schedule, since), 50):
+        if local.year > after.year + SEARCH_YEARS:
+            return
+        yield local.replace(tzinfo=after.tzinfo)
+
+
+def _first_pass(local_times: Iterator[datetime]) -> Iterator[int]:
+    for local in local_times:
+        while _is_skipped(local):
+            local += timedelta(minutes=1)
+        yield _epoch_ms(local, fold=0)
+
+
+def _every_pass(local_times: Iterator[datetime]) -> Iterator[int]:
+    second_passes: deque[int] = deque()
+    for local in filterfalse(_is_skipped, local_times):
+        first_ms = _epoch_ms(local, fold=0)
+        while second_passes and second_passes[0] < first_ms:
+            yield second_passes.popleft()
+        yield first_ms
+        if (second_ms := _epoch_ms(local, fold=1)) > first_ms:
+            second_passes.append(second_ms)
+    yield from second_passes
+
+
+def _is_skipped(local: datetime) -> bool:
+    """Return whether a clock change skips a local time. Its two readings are then reversed (PEP 495)."""
+    return _epoch_ms(local, fold=0) > _epoch_ms(local, fold=1)
+
+
+def _epoch_ms(local: datetime, *, fold: int) -> int:
+    return int(local.replace(fold=fold).timestamp()) * 1000
 
 
 def shortest_gap_ms(schedule: str) -> int:

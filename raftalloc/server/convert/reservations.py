@@ -55,6 +55,8 @@ def match_quota(
 ) -> commands.Reserve:
     """Convert a reservation, and choose its quota among those to which the caller is confined."""
     parsed = parse_reserve(request)
+    if parsed.cron:
+        cron.check_fires(parsed.cron, parsed.timezone, max(parsed.start_ms - 1, state.now_ms))
     command = match_agent_type(state, parsed, request.agent_type, within)
     follows_match = within or state.rules.generated_agent_ids
     if follows_match and command.shared_with and not request.shared_with:

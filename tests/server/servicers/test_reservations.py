@@ -98,6 +98,7 @@ def test_bad_input_names_its_field_and_creates_nothing():
         ({}, "start_ms"),
         ({"cron": "0 9 * *"}, "cron"),
         ({"cron": "0 0 30 2 *"}, "cron"),
+        ({"cron": "*/60 2 * 3 0L", "timezone": "Europe/Berlin"}, "cron"),
         ({"cron": "*/30 * * * *"}, "cron"),
         ({"cron": "@daily", "timezone": "Mars/Olympus"}, "timezone"),
         ({"cron": "@daily", "on_trigger": "t"}, "cron"),
