@@ -110,18 +110,16 @@ def _lacks_only_providers(
 
 
 def _room_after_release(state: State, changes: tuple[Change, ...]) -> dict[str, int]:
-    """Return the most of each kind that a node has free once the provider's holders have left it."""
+    """Return the most of each kind that any node has free once the provider's holders have left."""
     kinds = state.kinds
-    freed = [state.fleet.row(each.subject) for each in changes if each.what == FREE]
-    if not freed:
-        return {}
-    holders = np.unique(np.concatenate([allocations_on(state, row) for row in freed]))
+    freed = (state.fleet.row(each.subject) for each in changes if each.what == FREE)
+    on_providers = [allocations_on(state, row) for row in freed]
+    holders = np.unique(np.concatenate([np.zeros(0, np.int64), *on_providers]))
     held = releases_of(state, holders, np.zeros_like(holders))
-    rows, positions = np.unique(held.rows, return_inverse=True)
-    free = state.fleet.matrix.free[rows]
+    free = state.fleet.matrix.free.copy()
     is_kind = held.slots >= 0
-    np.add.at(free, (positions[is_kind], held.slots[is_kind]), held.amounts[is_kind])
-    most_free = free[state.fleet.is_node[rows]].max(axis=0, initial=0)
+    np.add.at(free, (held.rows[is_kind], held.slots[is_kind]), held.amounts[is_kind])
+    most_free = free[state.fleet.is_node].max(axis=0, initial=0)
     columns = (each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE)
     return {kinds.names[each]: most_free.item(each) for each in columns}
 
@@ -129,10 +127,10 @@ def _room_after_release(state: State, changes: tuple[Change, ...]) -> dict[str, 
 def _may_use_release(
     amounts: dict[str, int], changes: tuple[Change, ...], room: dict[str, int]
 ) -> bool:
-    """Return whether a waiting migration or reservation needs the provider, or fits the freed `room`."""
+    """Return whether a waiting migration or reservation needs the provider, or fits the `room`."""
     if any(each.kind in amounts for each in changes):
         return True
-    return bool(room) and all(amounts.get(kind, 0) <= free for kind, free in room.items())
+    return all(amounts.get(kind, 0) <= free for kind, free in room.items())
 
 
 def name_rivals(request_ids: Sequence[int], count: int) -> str:
@@ -220,8 +218,6 @@ class _RivalSearch:
     def _release_starts_others(self, among: BucketMask) -> bool:
         """Return whether the release may start other work on the request's nodes, which can move any plan."""
         room = _room_after_release(self._state, self._changes)
-        if not room:
-            return False
         needs = self._buckets.needs(self._slots, [self._state.kinds.column(each) for each in room])
         starting = self._shares_nodes(among=among & (needs <= list(room.values())).all(axis=1))
         return bool((starting & ~self._waits_for_own_quota(starting)).any())

@@ -91,6 +91,27 @@ def test_request_that_the_release_would_start_is_a_rival_for_the_node(rival):
     assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})")
 
 
+@pytest.mark.parametrize(
+    ("held", "rival"),
+    [
+        pytest.param({"api_quota": 1000}, {"api_quota": 1000}, id="another provider"),
+        pytest.param({}, {}, id="number of allocations"),
+    ],
+)
+@pytest.mark.parametrize(("cores", "is_rival"), [(8000, True), (9000, False)])
+def test_request_that_the_release_starts_on_an_idle_node_is_a_rival(held, rival, cores, is_rival):
+    harness = Harness(node("n", cpu=9000), allocate(cpu=1000), provider("l", api_quota=1000))
+    harness.submit(
+        provider("p", db_connections=1000), quota_with("q", allocations_max=1 + len(held))
+    )
+    holder = harness.submit(allocate("q", db_connections=1000, **held)).subject
+    rival_id = queue(harness, "q", cpu=cores, **rival)
+    own = queue(harness, "other", cpu=4000, db_connections=1000)
+    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})") == is_rival
+    harness.release(holder)
+    assert (own in harness.state.queue.requests) == is_rival
+
+
 def test_waiting_migration_that_would_fill_the_freed_node_is_a_rival():
     harness = Harness(node("old", cpu=8000), allocate(cpu=8000, priority=commands.HIGH))
     harness.submit(node("n", cpu=8000), provider("p", db_connections=1000))
