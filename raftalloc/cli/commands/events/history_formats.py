@@ -91,7 +91,7 @@ def _csv_cells(row: Row, size: Size) -> dict[str, object]:
         "preempted": str(size.was_preempted).lower(),
         "priority": priority_of(row),
         "principal": csv_cell(row.principal),
-        "quota": csv_cell(period.quota),
+        "quota": csv_cell(" ".join(size.payers)),
         "gpu_cards": " ".join(sorted(period.devices, key=int)),
         "size_known": str(size.is_known).lower(),
         "billed_ms": sum(each.billed_ms for each in size.periods) if period.known else "",

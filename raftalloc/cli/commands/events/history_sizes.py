@@ -44,6 +44,12 @@ class Size:
         return all(period.known for period in self.periods)
 
     @property
+    def payers(self) -> list[str]:
+        """The quotas that paid in the requested time range, in order. If none did, the latest one."""
+        paid = dict.fromkeys(period.quota for period in self.periods if period.billed_ms)
+        return list(paid) or [self.latest.quota]
+
+    @property
     def unit_hours(self) -> Mapping[str, Fraction | int]:
         total: Counter[str] = Counter()
         for period in self.periods:

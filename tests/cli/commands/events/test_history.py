@@ -2,6 +2,7 @@
 
 import csv
 import io
+import json
 import re
 from fractions import Fraction
 
@@ -36,6 +37,29 @@ def test_resized_allocation_lists_each_size_and_adds_up_to_the_report(cli, repli
     assert sum(Fraction(row["unit_hours.cpu"]) for row in rows) == pytest.approx(float(billed))
     (record,) = replica.get_allocation_history()
     assert sum(period.unit_hours["cpu"] for period in record.periods) == billed
+
+
+def test_csv_names_every_quota_that_paid_in_the_period(cli, replica):
+    cli("node register big cpu=4096")
+    cli("quota set lender cpu=4096")
+    cli("quota set borrower cpu=4096")
+    cli(
+        "reservation create shared cpu=3600 --name shared --standing --type lender --shared-with borrower"
+    )
+    cli("submit cpu=3600 --agent borrower_1")
+    cli("reservation cancel shared")
+    (granted,) = replica.get_allocation_history()
+    cli(f"allocation release {granted.allocation_id}")
+    (row,) = read_csv(cli("events history --csv"))
+    assert row["quota"] == "lender borrower"
+    (listed,) = json.loads(cli("events history --json").stdout)["rows"]
+    assert [period["quota"] for period in listed["periods"]] == ["lender", "borrower"]
+    billed = sum(line.hours for line in replica.usage_report("team").lines if line.kind == "cpu")
+    assert float(row["unit_hours.cpu"]) == pytest.approx(float(billed))
+    (record,) = replica.get_allocation_history()
+    change = record.periods[-1].start_time.isoformat()
+    (later,) = read_csv(cli(f"events history --csv --since {change}"))
+    assert later["quota"] == "borrower"
 
 
 def test_csv_has_every_row_and_a_cut_list_is_not_called_complete(cli):
