@@ -54,7 +54,8 @@ def test_csv_names_every_quota_that_paid_in_the_period(cli, replica):
     assert row["quota"] == "lender borrower"
     (listed,) = json.loads(cli("events history --json").stdout)["rows"]
     assert [period["quota"] for period in listed["periods"]] == ["lender", "borrower"]
-    billed = sum(line.hours for line in replica.usage_report("team").lines if line.kind == "cpu")
+    lines = replica.usage_report("agent").lines
+    billed = sum(line.hours for line in lines if line.group == "borrower_1")
     assert float(row["unit_hours.cpu"]) == pytest.approx(float(billed))
     (record,) = replica.get_allocation_history()
     change = record.periods[-1].start_time.isoformat()
