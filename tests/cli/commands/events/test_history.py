@@ -58,7 +58,7 @@ def test_csv_names_every_quota_that_paid_in_the_period(cli, replica):
     billed = sum(line.hours for line in lines if line.group == "borrower_1")
     assert float(row["unit_hours.cpu"]) == pytest.approx(float(billed))
     (record,) = replica.get_allocation_history()
-    change = record.periods[-1].start_time.isoformat()
+    change = record.periods[-1].started_at.isoformat()
     (later,) = read_csv(cli(f"events history --csv --since {change}"))
     assert later["quota"] == "borrower"
 
