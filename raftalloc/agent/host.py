@@ -222,14 +222,6 @@ def process_name(pid: int) -> str:
         return ""
 
 
-def executable_name(pid: int) -> str:
-    """Return the name of a process's executable. Unlike its own name, that of a script is the interpreter's."""
-    try:
-        return Path(psutil.Process(pid).exe()).name
-    except psutil.Error:
-        return ""
-
-
 def initial_variable(pid: int, name: str) -> str:
     """Return a variable of the environment with which a process started, or ""."""
     try:

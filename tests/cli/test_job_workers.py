@@ -1,58 +1,88 @@
-"""When the spared workers of a job are due for SIGTERM."""
+"""Which processes of a job are spared the first SIGTERM, and for how long."""
 
-import math
+from typing import NamedTuple
 
 import pytest
 
 from raftalloc.cli.job import workers
 
-PROGRAM, RANK, POOL_WORKER, LATE_SUBPROCESS = 10, 11, 12, 13
+REAPER = 1
+FORK_SERVER = "python -c import sys; from multiprocessing.forkserver import main; main(3, 4)"
+
+
+class Process(NamedTuple):
+    parent: int
+    command: str = "python train.py"
+    name: str = "python"
+    is_fork: bool = False
 
 
 @pytest.fixture
-def due_times(monkeypatch):
-    """Return when each worker is due, given the grace periods that start at some times."""
-    monkeypatch.setattr(workers, "_is_python", lambda _: True)
-    monkeypatch.setattr(workers, "_is_data_loader", lambda _: False)
-    monkeypatch.setattr(workers, "_is_worker", lambda pid: pid != PROGRAM)
-    monkeypatch.setattr(workers, "_handles_sigterm", lambda pid: pid != POOL_WORKER)
-    monkeypatch.setattr(workers.host, "parent_id", lambda _: PROGRAM)
-    monkeypatch.setattr(workers.host, "ancestors", lambda _: [])
-    monkeypatch.setattr(workers.host, "descendants", lambda _: [LATE_SUBPROCESS])
-    monkeypatch.setattr(workers, "loop_time", lambda: now)
-    now = 0.0
+def processes(monkeypatch):
+    """Replace the host's process table with a dictionary."""
+    table = {}
 
-    def simulate(grace_periods):
-        nonlocal now
-        spared = workers.SparedWorkers()
-        spared.select([PROGRAM, RANK, POOL_WORKER])
-        times = {}
-        while spared.pids:
-            if now in grace_periods:
-                spared.limit(grace_periods[now])
-            times |= dict.fromkeys(spared.pop_due(), now)
-            now += 0.25
-        return times
+    def ancestors(pid):
+        return [table[pid].parent, *ancestors(table[pid].parent)] if pid in table else []
 
-    return simulate
+    def descendants(pid):
+        return [each for each in table if pid in ancestors(each)]
+
+    monkeypatch.setattr(workers.host, "ancestors", ancestors)
+    monkeypatch.setattr(workers.host, "descendants", descendants)
+    monkeypatch.setattr(workers.host, "command_line", lambda pid: table[pid].command.split())
+    monkeypatch.setattr(workers.host, "process_name", lambda pid: table[pid].name)
+    monkeypatch.setattr(workers.host, "is_fork", lambda pid: table[pid].is_fork)
+    return table
+
+
+def select(processes):
+    spared = workers.SparedWorkers()
+    spared.select(list(processes))
+    return spared
 
 
 @pytest.mark.parametrize(
-    ("grace_periods", "due_s"),
+    ("command", "is_celery"),
     [
-        pytest.param({0: 30}, 15, id="default"),
-        pytest.param({0: 1}, 0.5, id="no notice"),
-        pytest.param({0: 600}, 300, id="long"),
-        pytest.param({0: math.inf, 1: math.inf}, 5, id="repeated kill"),
-        pytest.param({0: math.inf, 1: 3}, 2.5, id="kill before a short notice"),
+        ("/app/bin/python3.11 bin/celery -A tasks worker", True),
+        ("python -X dev -m celery -A tasks worker", True),
+        ("[celeryd: celery@host:MainProcess] -active- (-A tasks worker)", True),
+        ("python train.py celery worker", False),
+        ("python celery/train.py", False),
+        ("uv run celery -A tasks worker", False),
+        ("sh celery worker", False),
+        ("", False),
     ],
 )
-def test_worker_and_its_new_subprocess_are_signalled_in_time(due_times, grace_periods, due_s):
-    assert due_times(grace_periods) == {POOL_WORKER: due_s, LATE_SUBPROCESS: due_s}
+def test_only_celery_keeps_its_forks_and_their_subprocesses(processes, command, is_celery):
+    processes[2] = Process(REAPER, command)
+    processes[3] = Process(2, command, is_fork=True)
+    processes[4] = Process(3, "ffmpeg")
+    assert select(processes).programs == ({3: 2, 4: 2} if is_celery else {})
 
 
-@pytest.mark.usefixtures("due_times")
-def test_worker_with_a_handler_is_not_spared():
-    spared = workers.SparedWorkers()
-    spared.select([PROGRAM, RANK, POOL_WORKER])
-    assert spared.pids == {POOL_WORKER}
+def test_data_loader_and_fork_server_are_spared_until_their_rank_exits(processes):
+    launcher, rank, server, loader, decoder, pool_worker, late_decoder = range(2, 9)
+    processes[launcher] = Process(REAPER)
+    processes[rank] = Process(launcher)
+    processes[server] = Process(rank, FORK_SERVER)
+    processes[loader] = Process(server, FORK_SERVER, "pt_data_worker", is_fork=True)
+    processes[decoder] = Process(loader, "ffmpeg")
+    processes[pool_worker] = Process(server, FORK_SERVER, is_fork=True)
+    spared = select(processes)
+    assert set(spared.programs) == {server, loader, decoder}
+
+    processes[late_decoder] = Process(loader, "ffmpeg")
+    del processes[launcher]
+    assert spared.pop_due() == set()
+    del processes[rank]
+    assert spared.pop_due() == {server, loader, decoder, late_decoder}
+    assert spared.pop_due() == set()
+
+
+def test_workers_whose_program_has_already_exited_are_not_spared(processes):
+    processes[2] = Process(REAPER, FORK_SERVER)
+    processes[3] = Process(2, FORK_SERVER, "pt_data_worker", is_fork=True)
+    processes[4] = Process(3, "ffmpeg")
+    assert select(processes).programs == {}

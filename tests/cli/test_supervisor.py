@@ -1,14 +1,14 @@
 """When the supervisor of `raftalloc run` stops a job that is to survive an outage."""
 
 import asyncio
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from raftalloc.cli.job.supervisor import Supervisor
-from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED, Move
+from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
 from raftalloc.errors import Rejected
 
 END = datetime(2027, 1, 1, tzinfo=UTC)
@@ -50,49 +50,6 @@ def test_job_that_is_stopped_for_an_outage_names_a_longer_lease(code, is_advised
 
     asyncio.run(supervise())
     assert ("--lease 5m" in capsys.readouterr().err) == is_advised
-
-
-def test_drain_after_a_long_notice_shortens_the_grace_period():
-    allocation = Mock(id=1, lost=None, preempt_at=None, end_imposed=False, granted_at=END)
-    allocation.ends_at = END + timedelta(minutes=5)
-    allocation.wait_moved = asyncio.Event().wait
-
-    def poll_until_drained():
-        yield True
-        allocation.preempt_at = END + timedelta(seconds=10)
-        yield True
-        yield False
-
-    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=poll_until_drained()))
-
-    async def supervise():
-        supervisor = Supervisor(Mock(), allocation, lease_s=30, notice_s=300, survives_outage=False)
-        await supervisor.run(job)
-
-    asyncio.run(supervise())
-    (grace_s,) = job.terminate.call_args.args
-    assert grace_s <= 10
-
-
-def test_deadline_of_a_migration_limits_the_grace_period():
-    allocation = Mock(id=1, lost=None, preempt_at=None, ends_at=None, granted_at=END)
-
-    async def wait_moved():
-        allocation.id = 2
-        return Move(1, "gpu-01", 2, "gpu-02", END + timedelta(seconds=10))
-
-    allocation.wait_moved = wait_moved
-    job = Mock(exit_code=None, has_timed_out=False, poll=Mock(side_effect=[True, True, False]))
-
-    async def supervise():
-        supervisor = Supervisor(
-            AsyncMock(), allocation, lease_s=30, notice_s=0, survives_outage=False
-        )
-        await supervisor.run(job)
-
-    asyncio.run(supervise())
-    (grace_s,) = job.terminate.call_args.args
-    assert grace_s <= 10
 
 
 def supervise_silent_end(*, survives_outage=False, end_imposed=False):

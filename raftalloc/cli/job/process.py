@@ -38,6 +38,7 @@ class Job:
         is_interrupted: Whether the job was told to exit. A command that handles that signal and
             succeeds clears it, except after SIGTERM.
         has_unhandled_sigint: Whether SIGINT ended the command, or came after its exit.
+        was_sent_sigint: Whether the job got SIGINT from its caller or the terminal.
         has_timed_out: Whether the reaper killed the command because of `set_timeout`.
         exited_cpu_s: The CPU time of the processes that the reaper has waited for.
     """
@@ -47,7 +48,8 @@ class Job:
     ) -> None:
         """Start the command, or raise `OSError`."""
         self.exit_code: int | None = None
-        self.is_interrupted = self.has_unhandled_sigint = self.has_timed_out = False
+        self.is_interrupted = self.has_timed_out = False
+        self.has_unhandled_sigint = self.was_sent_sigint = False
         self.exited_cpu_s = 0.0
         self._is_stopping = self._was_killed = False
         self._spared = SparedWorkers()
@@ -78,7 +80,6 @@ class Job:
     def send(self, signum: int) -> None:
         """Send SIGTERM or SIGKILL to the whole job, and another signal to the command's group."""
         if signum == signal.SIGTERM:
-            self._spared.limit(math.inf)
             self._send_sigterm()
         else:
             self._send_with_group(signum, self.process_ids() if signum == signal.SIGKILL else [])
@@ -86,9 +87,9 @@ class Job:
     def _send_sigterm(self) -> None:
         pids = self.own_process_ids()
         self._spared.select(pids)
-        if self._spared.pids:
+        if self._spared.programs:
             self._record_signal(signal.SIGTERM)
-            _send_each(signal.SIGTERM, (pid for pid in pids if pid not in self._spared.pids))
+            _send_each(signal.SIGTERM, (pid for pid in pids if pid not in self._spared.programs))
         else:
             self._send_with_group(signal.SIGTERM, pids)
 
@@ -106,12 +107,8 @@ class Job:
                 if os.getpgid(pid) != self._pid:
                     os.kill(pid, signum)
 
-    def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM only once, because many programs skip their cleanup on a second one.
-
-        `grace_s` is the time until SIGKILL. It also applies to the workers that an earlier SIGTERM spared.
-        """
-        self._spared.limit(grace_s)
+    def terminate(self) -> None:
+        """Send SIGTERM only once, because many programs skip their cleanup on a second one."""
         if not self._is_stopping:
             self._send_sigterm()
 
@@ -199,6 +196,7 @@ class Job:
     def _record_signal(self, signum: int) -> None:
         self._is_stopping |= signum == signal.SIGTERM
         self.is_interrupted |= signum in EXIT_SIGNALS
+        self.was_sent_sigint |= signum == signal.SIGINT
         self.has_unhandled_sigint |= signum == signal.SIGINT and self.exit_code is not None
 
     def _on_exit(self, status: int) -> None:

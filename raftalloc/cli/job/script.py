@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
 
 class _Syntax(NamedTuple):
@@ -38,7 +38,7 @@ def find_script(command: Sequence[str]) -> str:
     """Return the name of the existing file or the `-m` module that an interpreter runs, or ""."""
     program, *arguments = command
     if syntax := _find_syntax(program):
-        return _interpreted_script(syntax, arguments)
+        return _interpreted_script(syntax, arguments, _file_name)
     name = PurePath(program).name
     if name not in _PYTHON_LAUNCHERS | _WRAPPERS:
         return ""
@@ -48,8 +48,15 @@ def find_script(command: Sequence[str]) -> str:
         if name in _PYTHON_LAUNCHERS and word.endswith(".py"):
             return _file_name(word)
         if name in _PYTHON_LAUNCHERS and word == "-m" and not _names_program(arguments[:position]):
-            return _interpreted_script(_PYTHON, arguments[position:])
+            return _interpreted_script(_PYTHON, arguments[position:], _file_name)
     return ""
+
+
+def find_python_script(command: Sequence[str]) -> str:
+    """Return the name of the file or module that a running Python was started with, or ""."""
+    program, *arguments = command
+    is_python = _find_syntax(program) is _PYTHON
+    return _interpreted_script(_PYTHON, arguments, os.path.basename) if is_python else ""
 
 
 def _names_program(arguments: Sequence[str]) -> bool:
@@ -62,7 +69,9 @@ def _find_syntax(program: str) -> _Syntax | None:
     return next((each for each in _INTERPRETERS if re.fullmatch(each.name, name)), None)
 
 
-def _interpreted_script(syntax: _Syntax, arguments: Sequence[str]) -> str:
+def _interpreted_script(
+    syntax: _Syntax, arguments: Sequence[str], name_file: Callable[[str], str]
+) -> str:
     words = iter(arguments)
     for word in words:
         if word == "-" or re.fullmatch(syntax.inline_code, word, re.DOTALL):
@@ -73,7 +82,7 @@ def _interpreted_script(syntax: _Syntax, arguments: Sequence[str]) -> str:
         if re.fullmatch(syntax.takes_value, word):
             next(words, "")
         elif not word.startswith("-"):
-            return _file_name(word)
+            return name_file(word)
     return ""
 
 

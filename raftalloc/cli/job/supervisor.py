@@ -16,8 +16,6 @@ from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from raftalloc.cli.job.process import Job
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
@@ -57,7 +55,6 @@ class Supervisor:
         self._survives_outage = survives_outage
         self._is_in_outage = False
         self._original_id = allocation.id
-        self._move_deadline: datetime | None = None
         self._granted_at = allocation.granted_at
         self._started = self._renewed = loop_time()
         self._expires_at = allocation.expires_at
@@ -81,11 +78,9 @@ class Supervisor:
                     if job.exit_code is None or has_helpers:
                         self.stopped_because = notice
                         self.was_preempted = bool(self._describe_preemption())
-                    job.terminate(self._grace_s())
+                    job.terminate()
                     notify(f"{notice}; stopping the command")
                     self._advise_on_outage()
-                elif notice:
-                    job.terminate(self._grace_s())  # The end may have moved closer.
                 elif job.exit_code is not None and kill_at == math.inf:
                     exited_at = min(exited_at, loop_time())
                     if job.is_interrupted or loop_time() >= exited_at + LEFTOVER_GRACE_S:
@@ -142,19 +137,10 @@ class Supervisor:
         """Return the time until the allocation's known end, which an extension or a reservation can move."""
         if self._is_riding_out and self._allocation.end_imposed and not self._allocation.preempt_at:
             return math.inf  # Such an end needs a notice first, and may be lifted.
-        return self._seconds_until(self._allocation.ends_at)
-
-    def _grace_s(self) -> float:
-        """Return the time from a SIGTERM that is sent now until SIGKILL."""
-        if self._loss:
-            return KILL_DELAY_S
-        deadlines = (self._allocation.preempt_at, self._move_deadline)
-        return min(self._seconds_left(), *map(self._seconds_until, deadlines))
-
-    def _seconds_until(self, moment: datetime | None) -> float:
-        if moment is None or self._granted_at is None:
+        ends_at = self._allocation.ends_at
+        if ends_at is None or self._granted_at is None:
             return math.inf
-        return (moment - self._granted_at).total_seconds() - (loop_time() - self._started)
+        return (ends_at - self._granted_at).total_seconds() - (loop_time() - self._started)
 
     def seconds_covered(self) -> float:
         """Return how long the job may go on if this process is suspended now."""
@@ -188,7 +174,6 @@ class Supervisor:
     async def _wait_moved_away(self) -> None:
         """Return when a migration has ended the original. Waiting also speeds up other notices."""
         move = await self._allocation.wait_moved()
-        self._move_deadline = move.deadline
         while True:
             with suppress(RaftallocError):
                 if await self._client.allocator.get_many([move.old_id]) == [None]:
@@ -204,7 +189,7 @@ def _explain_wait(job: Job) -> None:
 def _stop_leftovers(job: Job) -> None:
     """Stop the processes that outlive the command, and name them unless the caller asked for the stop."""
     names = "" if job.is_interrupted else _name_processes(job)
-    job.terminate(LEFTOVER_GRACE_S)
+    job.terminate()
     if names:
         notify(
             f"warning: stopping {names}, still running {LEFTOVER_GRACE_S:g} s "

@@ -145,9 +145,9 @@ def run(
     Sets CUDA_VISIBLE_DEVICES, RAFTALLOC_GRANTED_CPU and so on, and thread counts
     such as OMP_NUM_THREADS. Renews the lease (default 30s) and forwards signals.
     The command and its descendants get SIGTERM on preemption, and SIGKILL once
-    the allocation has ended. A Python program that handles SIGTERM keeps its
-    workers meanwhile. The job's use is reported for `raftalloc analyze
-    efficiency`, and overuse gives a warning.
+    the allocation has ended. The workers of a PyTorch DataLoader and of Celery
+    get SIGTERM only when their program has exited. The job's use is reported for
+    `raftalloc analyze efficiency`, and overuse gives a warning.
 
     Exits with the command's exit code, 128+N if signal N ended it, 126 if it
     cannot be run, and 127 if it is not found.
@@ -216,6 +216,7 @@ class _Runner:
         self._hostname = options.hostname or os.uname().nodename
         self._job: Job | None = None
         self._early_signal = 0
+        self._ends_by_sigint = False
         self._host_offers_gpus = False
 
     async def run(self, client: Client) -> int:
@@ -228,12 +229,13 @@ class _Runner:
                 notify("waiting for resources; see `raftalloc queue list`")
             await asyncio.wait([self._acquiring])
             if self._early_signal:
+                self._ends_by_sigint = self._early_signal == signal.SIGINT
                 return SIGNAL_EXIT_BASE + self._early_signal
             return await self._run_job(client, *self._acquiring.result())
 
     def pass_on_interrupt(self) -> None:
         """End by SIGINT unless the command handled it. A shell script goes on after a plain exit code."""
-        if self._job.has_unhandled_sigint if self._job else self._early_signal == signal.SIGINT:
+        if self._ends_by_sigint:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
 
@@ -275,7 +277,10 @@ class _Runner:
             job.close()
         await meter.finish()
         assert job.exit_code is not None
+        self._ends_by_sigint = job.has_unhandled_sigint
         if supervisor.was_preempted and self._options.preempted_exit_code is not None:
+            # Python also ends by SIGINT if its SIGTERM handler raises KeyboardInterrupt.
+            self._ends_by_sigint &= job.was_sent_sigint
             return self._options.preempted_exit_code
         if supervisor.stopped_because and job.exit_code == 0:
             cause = (

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 received = []
@@ -20,8 +21,13 @@ def handle_sigterm():
     signal.signal(signal.SIGTERM, lambda signum, _: received.append(signum))
 
 
-def use_default_action():
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+def ignore_sigterm():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+
+def wait_for_file(name):
+    while not Path(name).exists():
+        time.sleep(0.02)
 
 
 def wait_for_sigterm():
@@ -43,24 +49,53 @@ def single():
 
 
 def pool(method):
+    """Follow the run guide's advice for a program that needs its pool for the last step."""
     handle_sigterm()
-    with multiprocessing.get_context(method).Pool(2, use_default_action) as workers:
-        processes = multiprocessing.active_children()
-        workers.map(time.sleep, [0.2, 0.2], chunksize=1)
+    with multiprocessing.get_context(method).Pool(1, ignore_sigterm) as workers:
+        before = workers.apply(os.getpid)
         wait_for_sigterm()
-        save([process.is_alive() for process in processes])
-        if all(process.is_alive() for process in processes):
-            save(workers.map(abs, [-1, -2]))
+        save(workers.apply(os.getpid) == before)
+        workers.close()
+        workers.join()
 
 
-def joblib_pool():
-    from joblib.externals.loky import get_reusable_executor
-
+def return_progress():
     handle_sigterm()
-    with get_reusable_executor(1) as workers:
-        before = workers.submit(os.getpid).result()
-        wait_for_sigterm()
-        save(workers.submit(os.getpid).result() == before)
+    wait_for_sigterm()
+    return "progress"
+
+
+def executor(method):
+    handle_sigterm()
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as workers:
+        save(workers.submit(return_progress).result())
+
+
+def poll_for_sigterm():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    Path("ready").touch()
+    while not signal.sigtimedwait([signal.SIGTERM], 0.02):
+        pass
+    save("the worker's checkpoint")
+
+
+def polling_worker():
+    worker = multiprocessing.get_context("spawn").Process(target=poll_for_sigterm)
+    handle_sigterm()
+    worker.start()
+    worker.join()
+
+
+def keyboard_interrupt(last_file="ready"):
+    """Turn SIGTERM into KeyboardInterrupt, and exit once `last_file` exists."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        Path("ready").touch()
+        time.sleep(600)
+    finally:
+        save("interrupted")
+        wait_for_file(last_file)
 
 
 def work_until_stopped():
@@ -78,12 +113,6 @@ def inherited_handler():
     save("after the task")
 
 
-def abandoned_worker():
-    multiprocessing.get_context("fork").Process(target=time.sleep, args=[600]).start()
-    single()
-    os._exit(0)
-
-
 def waits_for_worker():
     worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
     worker.start()
@@ -93,8 +122,8 @@ def waits_for_worker():
     save("after 1 signal")
 
 
-def rank(method):
-    process = multiprocessing.get_context(method).Process(target=single)
+def rank(method, program="single", *arguments):
+    process = multiprocessing.get_context(method).Process(target=globals()[program], args=arguments)
     process.start()
     process.join()
 
@@ -118,25 +147,27 @@ def sweep():
     """A worker that survived its subprocess would record the interrupted trial as done."""
     worker = multiprocessing.get_context("fork").Process(target=run_trial)
     worker.start()
-    while not Path("trial").exists():
-        time.sleep(0.02)
+    wait_for_file("trial")
     single()
     worker.join()
 
 
-def data_loader():
-    """Stand in for PyTorch, whose worker has this name and a fatal handler. It runs a decoder."""
+def load_data():
+    """Stand in for PyTorch's worker, which has this name and a fatal handler. It runs a decoder."""
+    Path("/proc/self/comm").write_text("pt_data_worker")
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
+    subprocess.run(["sh", "-c", "touch decoding; sleep 600"], check=False)
+
+
+def data_loader(method):
+    """Exit without stopping the worker."""
     handle_sigterm()
-    if os.fork() == 0:
-        Path("/proc/self/comm").write_text("pt_data_worker")
-        signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
-        subprocess.run(["sh", "-c", "touch decoding; exec sleep 600"], check=False)
-        os._exit(1)
-    while not Path("decoding").exists():
-        time.sleep(0.02)
+    worker = multiprocessing.get_context(method).Process(target=load_data)
+    worker.start()
+    wait_for_file("decoding")
     wait_for_sigterm()
-    time.sleep(1)
-    save(os.waitpid(-1, os.WNOHANG))
+    save(worker.is_alive())
+    os._exit(0)
 
 
 def web_app(_environment, start_response):

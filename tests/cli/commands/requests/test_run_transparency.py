@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -65,30 +66,38 @@ MAKE = "make -sj2"
 XARGS = "echo 1 2 | xargs -n1 -P2 $RUN sh step"
 PROMPT = "ready>"
 SAVING = "python saving_programs.py"
+RESUMABLE = "raftalloc run cpu=1 --preempted-exit-code 75 --"
+CELERY_WORKER = "-A celery_tasks worker --concurrency 1"
 # Without `run`, these get SIGTERM as from `kill`.
 PROGRAMS = {
     "fork pool": f"{SAVING} pool fork",
     "forkserver pool": f"{SAVING} pool forkserver",
     "spawn pool": f"{SAVING} pool spawn",
-    "joblib pool": f"{SAVING} joblib_pool",
-    "abandoned worker": f"{SAVING} abandoned_worker",
-    "data loader": f"{SAVING} data_loader",
+    "forked data loader": f"{SAVING} data_loader fork",
+    "data loader of a fork server": f"{SAVING} data_loader forkserver",
+    "spawned data loader": f"{SAVING} data_loader spawn",
+    "celery": f"celery {CELERY_WORKER}",
+    "celery module": f"python -m celery {CELERY_WORKER}",
+    "celery with threads": f"celery {CELERY_WORKER} --pool threads",
     "gunicorn": "gunicorn -c saving_programs.py -b unix:socket saving_programs:web_app",
 }
 # These do not forward the signal, so without `run` their whole group gets it.
 LAUNCHERS = {
     "shell": f"sh -c '{SAVING} single; true'",
+    "joined worker": f"{SAVING} waits_for_worker",
+    "polling worker": f"{SAVING} polling_worker",
     "inherited handler": f"{SAVING} inherited_handler",
     "subprocess of a worker": f"{SAVING} sweep",
     "subshell of a trap": f"bash -c 'trap : TERM; ({SAVING} single; echo next >>saved) & wait; wait'",
     "launcher without a handler": f"{SAVING} rank spawn",
+    "launcher with a fork server": f"{SAVING} rank forkserver",
     "forking launcher with a handler": f"{SAVING} rank_of_a_handler fork",
     "spawning launcher with a handler": f"{SAVING} rank_of_a_handler spawn",
     "driver with a handler": f"{SAVING} driver",
 }
 STOPPED_IN_CI = (
-    "forkserver pool",
-    "abandoned worker",
+    "data loader of a fork server",
+    "joined worker",
     "subshell of a trap",
     "forking launcher with a handler",
 )
@@ -163,7 +172,8 @@ def test_command_gives_the_same_result(name, has_terminal, environment, tmp_path
 def started(command, directory, environment):
     """Start one of the saving programs, and yield its processes once it is ready, the first one first."""
     directory.mkdir(exist_ok=True)
-    shutil.copy(Path(__file__).with_name("saving_programs.py"), directory)
+    for name in ("saving_programs.py", "celery_tasks.py"):
+        shutil.copy(Path(__file__).with_name(name), directory)
     first = psutil.Popen(
         shlex.split(command), cwd=directory, env=environment, start_new_session=True
     )
@@ -199,22 +209,47 @@ def test_preempted_program_saves_the_same(name, environment, manager, tmp_path):
     assert (wrapped / "saved").read_text() == (plain / "saved").read_text()
 
 
+@pytest.mark.parametrize(
+    ("program", "saved"),
+    [
+        ("executor forkserver", "progress"),
+        heavy("rank forkserver data_loader forkserver", "True"),
+        heavy("rank spawn data_loader fork", "True"),
+    ],
+)
+def test_preempted_worker_finishes_its_step(program, saved, environment, manager, tmp_path):
+    with started(f"{environment['RUN']} {SAVING} {program}", tmp_path, environment) as (runner, *_):
+        preempt(manager).release()
+        runner.wait()
+    assert (tmp_path / "saved").read_text() == f"{saved}\n"
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize("runs", ["{RUN}", "{RUN} {RUN}"])
-def test_program_keeps_its_pool_when_run_is_terminated(runs, environment, tmp_path):
-    command = f"{runs.format(**environment)} {PROGRAMS['fork pool']}"
+def test_program_keeps_its_data_loader_when_run_is_terminated(runs, environment, tmp_path):
+    command = f"{runs.format(**environment)} {SAVING} data_loader fork"
     with started(command, tmp_path, environment) as (runner, *_):
         runner.terminate()
         assert runner.wait() == 0
-    assert (tmp_path / "saved").read_text() == "[True, True]\n[1, 2]\n"
+    assert (tmp_path / "saved").read_text() == "True\n"
+
+
+def test_preempted_exit_code_applies_after_a_keyboard_interrupt(environment, manager, tmp_path):
+    command = f"{RESUMABLE} {SAVING} keyboard_interrupt"
+    with started(command, tmp_path, environment) as (runner, *_):
+        preempt(manager).release()
+        assert runner.wait() == 75
 
 
 @pytest.mark.heavy
-def test_terminated_run_ends_although_the_program_waits_for_a_worker(environment, tmp_path):
-    command = f"{environment['RUN']} {SAVING} waits_for_worker"
-    with started(command, tmp_path, environment) as (runner, *_):
-        runner.terminate()
-        assert runner.wait() == 0
+def test_ctrl_c_overrides_the_preempted_exit_code(environment, manager, tmp_path):
+    command = f"env --default-signal=INT {RESUMABLE} {SAVING} keyboard_interrupt never"
+    with started(command, tmp_path, environment) as (runner, *_), ThreadPoolExecutor() as threads:
+        urgent = threads.submit(preempt, manager)
+        asyncio.run(until((tmp_path / "saved").exists))
+        runner.send_signal(signal.SIGINT)
+        urgent.result().release()
+        assert runner.wait() == -signal.SIGINT
 
 
 @pytest.mark.heavy
@@ -224,19 +259,6 @@ def test_program_that_waits_for_a_worker_saves_although_its_shell_has_ended(envi
         runner.terminate()
         runner.wait()
     assert (tmp_path / "saved").read_text() == "after 1 signal\n"
-
-
-@pytest.mark.heavy
-def test_repeated_sigterm_does_not_postpone_that_of_a_worker(environment, tmp_path):
-    command = f"{environment['RUN']} {SAVING} rank_of_a_handler fork"
-    with started(command, tmp_path, environment) as (runner, *_):
-
-        def has_saved_after_another_signal():
-            runner.terminate()
-            return (tmp_path / "saved").exists()
-
-        asyncio.run(until(has_saved_after_another_signal))
-        runner.wait()
 
 
 @pytest.mark.heavy
@@ -426,6 +448,16 @@ class TestGuide:
             preempt(manager).release()
             script.wait()
         assert (tmp_path / "train.log").read_text().endswith("waiting to resume\nresumed\n")
+
+    def test_own_pool_survives_until_the_program_has_saved(self, environment, manager, tmp_path):
+        program = find_example(GUIDE, "python", "initializer")
+        program = program.replace("range(-1000, 0))", "range(-1000, 0)); open('ready', 'w')")
+        (tmp_path / "own_pool.py").write_text(program)
+        command = f"sh -c 'exec {environment['RUN']} python own_pool.py >saved'"
+        with started(command, tmp_path, environment) as (runner, *_):
+            preempt(manager).release()
+            assert runner.wait() == 0
+        assert (tmp_path / "saved").read_text() == "saving 500500\n"
 
     def test_launcher_gets_card_numbers(self, bash):
         command = find_example(GUIDE, "bash", "deepspeed")
