@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1 import fleet_pb2, types_pb2
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-_SINGLE_READS_MAX: Final = 128
-"""For more suppliers, page through the fleet."""
+_SINGLE_READS_MAX: Final = 16
+"""For more suppliers, page through the fleet until all are found."""
 _PAST_READS_MAX: Final = 4
 """The same for a past state, whose reads count against a principal's limit on calls."""
 
@@ -37,15 +37,21 @@ async def read_suppliers(
     client: Client, node_ids: Iterable[str], *, at_index: int = 0, at_time_ms: int = 0
 ) -> list[fleet_pb2.Node]:
     """Read nodes and providers, except those that are gone or hidden from the caller."""
-    wanted = set(node_ids)
+    missing = set(node_ids)
     nodes: list[fleet_pb2.Node] = []
     reads_max = _PAST_READS_MAX if at_index or at_time_ms else _SINGLE_READS_MAX
-    for node_id in wanted if len(wanted) <= reads_max else ("",):
+    for node_id in sorted(missing) if len(missing) <= reads_max else ("",):
         request = fleet_pb2.ListNodesRequest(
             node_id=node_id, at_index=at_index, at_time_ms=at_time_ms
         )
         with suppress(Forbidden, Rejected):
-            nodes += [node async for node in client.fleet.list_all_nodes(request)]
+            async with aclosing(client.fleet.list_all_nodes(request)) as listed:
+                async for node in listed:
+                    if node.node_id in missing:
+                        missing.remove(node.node_id)
+                        nodes.append(node)
+                    if not missing:
+                        break
     return nodes
 
 

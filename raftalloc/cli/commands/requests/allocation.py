@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final
@@ -19,7 +18,7 @@ from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, list_se
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.suppliers import find_outages, read_suppliers, supplier_ids
-from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Rejected, Unavailable
+from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -336,14 +335,13 @@ def show_allocation(connection: Connection, allocation_id: AllocationId) -> None
     response = connection.call(
         lambda client: client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
     )
-    connection.show(response, lambda: _print_details(connection, response.allocation))
 
+    def print_text() -> None:
+        node_ids = supplier_ids([response.allocation])
+        nodes = connection.call(lambda client: read_suppliers(client, node_ids))
+        print_allocation(response.allocation, find_outages(nodes))
 
-def _print_details(connection: Connection, allocation: types_pb2.Allocation) -> None:
-    nodes = []
-    with suppress(Unavailable):  # A renewal or resize that has succeeded must not be retried.
-        nodes = connection.call(lambda client: read_suppliers(client, supplier_ids([allocation])))
-    print_allocation(allocation, find_outages(nodes))
+    connection.show(response, print_text)
 
 
 @app.command("renew")
@@ -377,7 +375,7 @@ def renew(
         return await client.allocator.renew(request)
 
     response = connection.call(call)
-    connection.show(response, lambda: _print_details(connection, response.allocation))
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 @app.command("resize")
@@ -409,7 +407,7 @@ def resize(
         return await client.allocator.resize(request)
 
     response = connection.call(call)
-    connection.show(response, lambda: _print_details(connection, response.allocation))
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 app.command("release")(release)

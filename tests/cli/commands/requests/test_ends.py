@@ -79,3 +79,57 @@ def test_past_listing_reads_many_nodes_in_one_call(fake_cluster, raftalloc):
     fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=allocations))
     assert raftalloc("at", "--time", "2027-01-01T00:00Z", "allocations").exit_code == 0
     assert len(fake_cluster.requests("ListNodes")) == 1
+
+
+def serve_fleet(fake_cluster, size):
+    """Serve nodes n0, n1 and so on, which all drain. Return the list of the nodes that were sent."""
+    sent = []
+
+    def list_nodes(request):
+        start = int(request.page_after[1:]) + 1 if request.page_after else 0
+        stop = min(start + request.page_size, size)
+        names = [request.node_id] if request.node_id else [f"n{n}" for n in range(start, stop)]
+        sent.extend(names)
+        return fleet_pb2.ListNodesResponse(
+            nodes=[fleet_pb2.Node(node_id=name, **DRAINING) for name in names],
+            next_page_after="" if request.node_id or stop == size else names[-1],
+        )
+
+    fake_cluster.respond("ListNodes", list_nodes)
+    return sent
+
+
+@pytest.mark.parametrize(
+    ("numbers", "calls", "nodes_read"),
+    [
+        (range(17), 1, 1000),
+        (range(100), 1, 1000),
+        (range(0, 3000, 30), 3, 3000),
+        (range(0, 3000, 300), 10, 10),
+    ],
+    ids=["above the threshold", "first page", "scattered", "short list"],
+)
+def test_long_list_pages_and_short_list_reads_only_its_nodes(
+    fake_cluster, raftalloc, numbers, calls, nodes_read
+):
+    sent = serve_fleet(fake_cluster, 3000)
+    allocations = [live_on(f"n{number}", number + 1) for number in numbers]
+    fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=allocations))
+    assert raftalloc("allocation", "list").stdout.count("03:00:00") == len(numbers)
+    assert len(fake_cluster.requests("ListNodes")) == calls
+    assert len(sent) == nodes_read
+
+
+@pytest.mark.parametrize(
+    ("method", "words", "response"),
+    [
+        ("Renew", ["renew", "7"], allocator_pb2.RenewResponse),
+        ("Resize", ["resize", "7", "cpu=2"], allocator_pb2.ResizeResponse),
+    ],
+)
+def test_change_makes_no_call_that_needs_view(fake_cluster, raftalloc, method, words, response):
+    fake_cluster.respond("ListNodes", Forbidden("no permission view"))
+    fake_cluster.respond(method, response(allocation=live_on("n")))
+    result = raftalloc("allocation", *words, "--token", "3", "--agent", "a")
+    assert read_rows(result)["allocation"] == "7"
+    assert {name for name, _ in fake_cluster.calls} <= {"OpenSession", method, "CloseSession"}
