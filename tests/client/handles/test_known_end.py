@@ -102,11 +102,12 @@ def test_holder_that_is_cut_off_is_warned_soon_after_its_end(ends_at, cut_off_at
     assert report == ("LEASE_UNCONFIRMED", pytest.approx(ends_at + 2.5))
 
 
-def test_holder_that_is_cut_off_is_warned_soon_after_its_grace_period():
-    holder = Holder(cut_off_at=2)
+@pytest.mark.parametrize(("ends_at", "warned_at"), [(0, 8.5), (15, 8.5), (3600, 8.5), (4, 6.5)])
+def test_holder_that_is_cut_off_is_warned_after_its_grace_period_or_earlier_end(ends_at, warned_at):
+    holder = Holder(ends_at=ends_at, cut_off_at=2)
     holder.preempt_ms = GRANTED_MS + 6000
     holder.at(1, holder.receive_state)
-    assert holder.first_report(20) == ("LEASE_UNCONFIRMED", pytest.approx(8.5))
+    assert holder.first_report(20) == ("LEASE_UNCONFIRMED", pytest.approx(warned_at))
 
 
 def test_connected_holder_gets_the_real_reason():
