@@ -51,11 +51,14 @@ def simulate(
 
 def simulate_real_clients(seed: int, mutant: str = "") -> Verdict:
     """Run one seed of the Python client under faults. With a mutant, only its oracle counts."""
-    if not mutant:
-        with simulating():
-            return ClientWorld(seed).run()
-    with simulating(), CLIENT_MUTANTS[mutant].plant():
-        return ClientWorld(seed, CLIENT_MUTANTS[mutant].oracle).run()
+    with simulating():
+        if mutant:
+            with CLIENT_MUTANTS[mutant].plant():
+                verdict = ClientWorld(seed, CLIENT_MUTANTS[mutant].oracle).run()
+        else:
+            verdict = ClientWorld(seed).run()
+        gc.collect()  # The handles of killed processes warn when they are collected.
+    return verdict
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
@@ -34,8 +34,8 @@ HANDOVER_S: Final = 1.0
 """How long a result may stay idle after its task or thread has ended."""
 _FIRST_CHECK_S: Final = 0.05
 _CHECK_INTERVAL_S_MAX: Final = 1.0
-_LOOPS: Final[WeakKeyDictionary[Allocation, asyncio.AbstractEventLoop]] = WeakKeyDictionary()
-"""The event loop on which each grant of `acquire` was requested."""
+_LOOPS: Final[WeakKeyDictionary[Allocation, ref[asyncio.AbstractEventLoop]]] = WeakKeyDictionary()
+"""The event loop on which each grant of `acquire` was requested. A loop can refer to its grants."""
 _DEADLOCK: Final = Refusal(
     "NO_CAPACITY",
     "deadlock: waiting would block the event loop that must release these resources",
@@ -73,7 +73,7 @@ class SelfWaitGuard:
                     raise
             else:
                 if self._caller.loop is not None:
-                    _LOOPS[allocation] = self._caller.loop
+                    _LOOPS[allocation] = ref(self._caller.loop)
                 return allocation
 
     async def allocate(self) -> Allocation:
@@ -213,7 +213,8 @@ class SelfWaitGuard:
         if self._is_decorated:
             lazy = {hold.allocation for hold in holds}
             grants = filter(None, (each() for each in _LOOPS.keyrefs()))
-            blocked += [each for each in grants if _LOOPS[each] is caller.loop and each not in lazy]
+            on_this_loop = (each for each in grants if _LOOPS[each]() is caller.loop)
+            blocked += [each for each in on_this_loop if each not in lazy]
         return [each for each in blocked if each and self._is_rival(each)]
 
     async def _blocks_holders(self, question: allocator_pb2.ExplainRequest, why: Refusal) -> bool:

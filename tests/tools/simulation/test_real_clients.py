@@ -18,8 +18,9 @@ SAMPLE_SEEDS = 12
 SEARCH_SEEDS = 200
 REPLAY = """
 import json
-from tools.simulation.seed import CLIENT_MUTANTS, simulate_real_clients
+from tools.simulation.seed import CLIENT_MUTANTS, prepare_worker, simulate_real_clients
 
+prepare_worker()
 print(json.dumps({
     name: simulate_real_clients(mutant.seed, name).oracle for name, mutant in CLIENT_MUTANTS.items()
 }))
