@@ -217,16 +217,21 @@ class AllocationMixin(ManagerBase):
             connection.background.allocate_largest_first(messages), discard_all
         )
 
-    async def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[Allocation]:
+    async def allocations_of(
+        self, agent_id: str, *, keep_alive: bool | None = None
+    ) -> list[Allocation]:
         """Resume an agent's live allocations, as after a restart, or with `keep_alive=False` list them.
 
         A resumed lease is renewed until its release, even if its agent dies or the handle is
-        dropped. Dropping such a handle logs a warning. Renewal begins after at least two seconds,
-        or a third of a lease under six seconds, so a script that ends sooner renews nothing.
+        dropped. Dropping such a handle logs a warning.
 
         Args:
             agent_id: The agent that holds the allocations.
-            keep_alive: Whether to start renewing their leases. Pass False to inspect them only.
+            keep_alive: A restarted agent should pass True, which renews the leases at once. Pass
+                False to inspect them only. By default, renewal begins when a handle's `with` block
+                is entered, or else once it is due, but no sooner than two seconds after the call
+                (a third of a lease under six seconds). A script that ends before then renews
+                nothing, but a lease in its last two seconds can expire.
 
         Returns:
             The allocations, ordered by ID.

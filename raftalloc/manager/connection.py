@@ -72,6 +72,7 @@ class Connection:
         if loop not in self._sessions:
             self._drop_closed_loops()
             client = self._create_client()
+            client.allocator._own_releases = self.background.client.allocator._own_releases
             rollbacks = self.background.rollbacks
             self._sessions[loop] = Session(client, timeout=self._timeout, rollbacks=rollbacks)
         return self._sessions[loop]

@@ -403,7 +403,9 @@ class SyncResourceManager:
             )
         return [_to_blocking(allocation) for allocation in allocations]
 
-    def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:
+    def allocations_of(
+        self, agent_id: str, *, keep_alive: bool | None = None
+    ) -> list[SyncAllocation]:
         """Resume or list an agent's live allocations. See `ResourceManager.allocations_of`."""
         allocations = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
         return [_to_blocking(allocation) for allocation in allocations]

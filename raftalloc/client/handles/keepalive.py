@@ -44,6 +44,7 @@ class _Lease:
     """The renewal of one lease, and the handles that follow it."""
 
     runner: asyncio.Task[None] | asyncio.TimerHandle
+    start_task: Callable[[], None]
     listeners: list[_Listener]
     is_unconfirmed: bool = False
 
@@ -100,8 +101,15 @@ class KeepAlive:
             task.add_done_callback(lambda _: self._leases.pop(allocation.id, None))
 
         due_at = granted_at + renewal_interval(allocation.lease_ttl_ms / 1000)
-        lease = _Lease(loop.call_at(max(due_at, not_before), start_task), [listener])
+        lease = _Lease(loop.call_at(max(due_at, not_before), start_task), start_task, [listener])
         self._leases[allocation.id] = lease
+
+    def renew_now(self, allocation_id: int) -> None:
+        """Send the first renewal of a lease now, if it is still to come."""
+        lease = self._leases.get(allocation_id)
+        if lease is not None and not isinstance(lease.runner, asyncio.Task):
+            lease.runner.cancel()
+            lease.start_task()
 
     def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""
@@ -131,12 +139,10 @@ class KeepAlive:
         ttl_s = allocation.lease_ttl_ms / 1000
         request = build_renew_request(allocation)
         loop = asyncio.get_running_loop()
-        sent_at = granted_at
         expires_at = granted_at + ttl_s
         expiry = loop.call_at(expires_at, lease.warn)
         try:
             while True:
-                await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
                 sent_at = loop.time()
                 try:
                     response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
@@ -155,6 +161,7 @@ class KeepAlive:
                     lease.is_unconfirmed = False
                     for listener in lease.listeners.copy():
                         listener.on_renewal(response.allocation, sent_at)
+                await asyncio.sleep(sent_at + renewal_interval(ttl_s) - loop.time())
         finally:
             expiry.cancel()
 

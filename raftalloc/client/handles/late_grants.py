@@ -31,7 +31,7 @@ RENEWALS_MAX: Final = 3
 """A renewal can be late too. If all are, the handle reports an unconfirmed lease."""
 ESTIMATED_REMAINDER_MIN: Final = 1 / 3
 """The least fraction of a lease that is assumed to be left, so that a wrong clock causes no immediate warning."""
-RESUME_DELAY_S_MIN: Final = 2.0
+RESUME_DELAY_S: Final = 2.0
 """A script that lists allocations and ends within this time renews nothing, unless the lease is very short."""
 
 
@@ -75,25 +75,21 @@ def estimate_lease_start(allocation: types_pb2.Allocation) -> float:
     of the lease period still leaves that renewal in time.
     """
     ttl_s = allocation.lease_ttl_ms / 1000
-    remaining_s = max(_estimate_remainder_s(allocation), ESTIMATED_REMAINDER_MIN * ttl_s)
+    remaining_s = (allocation.expires_ms - time.time_ns() // 10**6) / 1000
+    remaining_s = max(remaining_s, ESTIMATED_REMAINDER_MIN * ttl_s)
     return loop_time() + min(remaining_s, ttl_s) - ttl_s
 
 
 def plan_resumption(allocation: types_pb2.Allocation) -> tuple[float, float]:
-    """Return the loop times at which a listed lease counts as begun, and of its first renewal.
+    """Return the loop times at which a listed lease counts as begun, and from which it may be renewed.
 
-    The caller may be a restarted agent or only a status script. So the renewal waits for half of the rest
-    of the lease, and then has as long again before the lease counts as unconfirmed.
+    The caller may be a restarted agent or only a status script. So even a due renewal waits briefly,
+    and then has as long again before the lease counts as unconfirmed.
     """
     ttl_s = allocation.lease_ttl_ms / 1000
-    delay_s = max(_estimate_remainder_s(allocation) / 2, RESUME_DELAY_S_MIN)
-    delay_s = min(delay_s, renewal_interval(ttl_s))
+    delay_s = min(RESUME_DELAY_S, renewal_interval(ttl_s))
     leased_at = max(estimate_lease_start(allocation), loop_time() + 2 * delay_s - ttl_s)
     return leased_at, loop_time() + delay_s
-
-
-def _estimate_remainder_s(allocation: types_pb2.Allocation) -> float:
-    return (allocation.expires_ms - time.time_ns() // 10**6) / 1000
 
 
 def _may_be_late(decision: Decision) -> bool:

@@ -169,6 +169,11 @@ class AllocationTracker:
                 self._on_unconfirmed(self.message.id)
         self._renew_current(leased_at)
 
+    def renew_now(self) -> None:
+        """Begin to renew a resumed lease, whose age is only an estimate, without further delay."""
+        self.renews_from = -math.inf
+        self._keep_alive.renew_now(self.message.id)
+
     def _renew_current(self, leased_at: float, *, joins: bool = False) -> None:
         allocation_id = self.message.id
         self._replacement_leased_at = leased_at

@@ -21,6 +21,7 @@ from raftalloc.client.rpc.status import UNHURRIED_DELAY_S
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
 from raftalloc.client.stubs.gpu_nodes import GpuNodes
+from raftalloc.client.stubs.own_releases import OwnReleases
 from raftalloc.client.stubs.services import FleetService
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class AllocatorService(generated.AllocatorService):
         self._unhurried_writer = unhurried or self._background_writer
         self._lone_requests = 0
         self._open_releases = 0
+        self._own_releases = OwnReleases()
         self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
@@ -197,6 +199,8 @@ class AllocatorService(generated.AllocatorService):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
+        for request in requests:
+            self._own_releases.record(request.allocation_id)
         response = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.ReleaseResponse | RaftallocError]",
@@ -276,6 +280,7 @@ class AllocatorService(generated.AllocatorService):
         allocation_id = request.allocation_id
         is_alone = self._lone_requests and self._open_releases < LONE_RELEASES_MAX
         writer = self._caller if is_alone and self._may_bypass_batches() else self._writer
+        self._own_releases.record(allocation_id)
         self._open_releases += 1
         try:
             return await writer.write(

@@ -126,7 +126,7 @@ def test_resumed_lease_that_is_nearly_over_is_renewed_soon(on_site, monkeypatch,
     async def scenario(site):
         await leave_a_lease(site)
         advance_wall_clock(monkeypatch, age_s)
-        (handle,) = await (await site.start_process()).allocations_of(POD, keep_alive=True)
+        (handle,) = await (await site.start_process()).allocations_of(POD, keep_alive=None)
         listed_expiry = handle.expires_at
         await until(lambda: handle.expires_at > listed_expiry)
         assert handle.lost is None
@@ -145,16 +145,16 @@ def test_wrong_clock_gives_a_lease_a_bounded_age(monkeypatch, skew_s, age_s):
 @pytest.mark.parametrize(
     ("ttl_s", "left_s", "renewal_s", "warning_s"),
     [
-        (30, 29, 9, 29),
-        (30, 12, 6, 12),
+        (30, 29, 2, 29),
+        (30, 12, 2, 12),
         (30, 4, 2, 10),
         (30, -3600, 2, 10),
-        (30, 3600, 9, 30),
+        (30, 3600, 2, 30),
         (6, -3600, 2, 4),
         (3, 2.5, 1, 2.5),
     ],
 )
-def test_resumed_lease_is_first_renewed_after_half_of_its_remainder(
+def test_resumed_lease_may_be_renewed_after_two_seconds_and_warns_later(
     monkeypatch, ttl_s, left_s, renewal_s, warning_s
 ):
     lease = types_pb2.Allocation(lease_ttl_ms=1000 * ttl_s, expires_ms=round(1000 * left_s))
@@ -178,7 +178,7 @@ def test_resumed_lease_is_unconfirmed_until_its_overdue_renewal(on_site, monkeyp
         monkeypatch.setattr(allocator, "renew_in_background", renew_after_the_outage)
         advance_wall_clock(monkeypatch, 3600)
         monkeypatch.setattr(late_grants, "ESTIMATED_REMAINDER_MIN", 0)
-        monkeypatch.setattr(late_grants, "RESUME_DELAY_S_MIN", 0)
+        monkeypatch.setattr(late_grants, "RESUME_DELAY_S", 0)
         (handle,) = await process.allocations_of(POD, keep_alive=True)
         assert (await handle.wait_lost()).code == "LEASE_UNCONFIRMED"
         recovered.set()

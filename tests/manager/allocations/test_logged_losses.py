@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
-from raftalloc import AllocationLost, ResourceManager
+from raftalloc import AllocationLost, ResourceManager, ResourceRequest
+from raftalloc.client.handles.cleanup import build_release_request
+from tests.manager.allocations.site import POD
 from tools.support.waiting import until
 
 AGENT = "jupyter-7d9f8b6c5-x2k4q"
@@ -65,6 +67,23 @@ def test_preemption_is_logged_although_the_program_awaits_a_migration(logged):
     assert "PREEMPTED" in message
 
 
+@pytest.mark.parametrize("is_noticed", [True, False])
+@pytest.mark.parametrize("options", [{}, {"lease_ttl": 0}, {"count": 2}])
+def test_release_by_another_process_is_logged_once(on_site, caplog, options, is_noticed):
+    async def scenario(site):
+        async with await site.acquire(**options) as held:
+            other_process = await site.start_process()
+            for each in await other_process.allocations_of(POD, keep_alive=False):
+                await each.release()
+            if is_noticed:
+                await until(lambda: all(each.lost for each in held.members))
+                assert f"stop using allocation {held.id}" in caplog.text
+
+    on_site(scenario)
+    (message,) = [each for each in caplog.messages if " is lost" in each or " ended" in each]
+    assert "RELEASED" in message or not is_noticed
+
+
 async def awaits_loss(manager):
     held = await manager.acquire(cpu=1, agent_id=AGENT)
     await asyncio.gather(held.wait_lost(), preempt(manager, held))
@@ -88,8 +107,48 @@ async def releases_through_another_handle(manager):
     await until(lambda: held.lost)
 
 
+async def releases_through_another_handle_in_its_block(manager):
+    async with manager.acquire(cpu=1, agent_id=AGENT, count=2):
+        await (await manager.allocations_of(AGENT))[0].release()
+
+
+async def releases_a_handle_of_another_loop(manager):
+    request = ResourceRequest(agent_id=AGENT, resources={"cpu": 1}, lease_ttl=30)
+    held = await manager.allocate_resources(request)
+    await (await manager.allocations_of(AGENT, keep_alive=False))[0].release()
+    await until(lambda: held.lost)
+
+
+async def releases_by_id(manager):
+    held = await manager.acquire(cpu=1, agent_id=AGENT, count=2)
+    first, second = (build_release_request(each._message) for each in held.members)
+    await manager.client.allocator.release(first)
+    await manager.client.allocator.release_many([second])
+    await until(lambda: all(each.lost for each in held.members))
+
+
+async def releases_a_replacement_through_another_handle(manager):
+    held = await manager.acquire(cpu=1, agent_id=AGENT)
+    await manager.register_node("spare", {"cpu": 2})
+    await manager.migrate(held.id)
+    await held.wait_moved()
+    await held.finish_move()
+    await (await manager.allocations_of(AGENT))[0].release()
+    await until(lambda: held.lost)
+
+
 @pytest.mark.parametrize(
-    "program", [awaits_loss, receives_notice, cancels_on_loss, releases_through_another_handle]
+    "program",
+    [
+        awaits_loss,
+        receives_notice,
+        cancels_on_loss,
+        releases_through_another_handle,
+        releases_through_another_handle_in_its_block,
+        releases_a_handle_of_another_loop,
+        releases_by_id,
+        releases_a_replacement_through_another_handle,
+    ],
 )
 def test_loss_that_the_program_handles_or_causes_is_not_logged(logged, program):
     assert logged(program) == []

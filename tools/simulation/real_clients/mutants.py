@@ -84,7 +84,7 @@ MUTANTS = {
     ),
     "late-reply-not-renewed": Mutant(
         "stale-entry",
-        13,
+        37,
         edit(late_grants._may_be_late, " or loop_time() - decision.leased_at > half_lease_s", ""),
     ),
     "release-leaves-replacement": Mutant(
@@ -98,7 +98,7 @@ MUTANTS = {
     ),
     "renewal-counts-from-reply": Mutant(
         "unwarned",
-        3,
+        18,
         edit(KeepAlive._run, "expires_at = sent_at + ttl_s", "expires_at = loop.time() + ttl_s"),
     ),
     "cancelled-waiter-stays": Mutant(
@@ -123,7 +123,7 @@ MUTANTS = {
         "needless-expiry", 3, edit(Acquirer._renewing, "if queued.expires_ms:", "if False:")
     ),
     "listing-renews-at-once": Mutant(
-        "overstay", 3, edit(Session.allocations_of, "renews_from = renews_from", "renews_from = 0")
+        "overstay", 3, edit(Allocation._resume, "renews_from = renews_from", "renews_from = 0")
     ),
     "replacement-outlasts-dead-holder": Mutant("overstay", 14, _keep_replacements_until_deadline),
     "surge-ignores-lease": Mutant(
@@ -163,7 +163,7 @@ MUTANTS = {
     ),
     "retry-polls-rarely": Mutant(
         "slow-retry",
-        19,
+        43,
         edit(EarlierRequest._wait_for_end, "min(poll_interval_s, POLL_INTERVAL_S_MAX)", "5"),
     ),
     "loss-cancels-nothing": Mutant(

@@ -135,7 +135,8 @@ class Program:
         """Take over the grants of a dead agent, as after its restart."""
         called_at = self._facts.now
         with suppress(*_OUTAGE):
-            found = await self._manager.allocations_of(agent_id)
+            keep_alive = self._rng.choice((None, True))
+            found = await self._manager.allocations_of(agent_id, keep_alive=keep_alive)
             # The handle of an original follows its migration, so the replacement needs no block.
             grants = self._facts.ledger.grants
             listed = [grants[each.id] for each in found]
