@@ -23,29 +23,34 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _Attempt:
+class Attempt:
     """The progress of a request, as our hooks have seen it."""
 
     request: httpx2.Request
     is_sent: bool
     response: httpx2.Response | None = None
 
+    @property
+    def is_in_transport(self) -> bool:
+        """Whether the request hooks have run, and the response hooks have not begun."""
+        return self.is_sent and self.response is None
 
-_attempt: Final[ContextVar[_Attempt]] = ContextVar("attempt")
+
+_attempt: Final[ContextVar[Attempt]] = ContextVar("attempt")
 
 
 @contextlib.contextmanager
 def report_raised(
     http: ModuleType, client: Any, request: httpx2.Request, exchange: Exchange
-) -> Iterator[None]:
+) -> Iterator[Attempt]:
     """End the exchange with the response or network error behind any exception from sending a request."""
     _add_hooks(client.event_hooks, is_sync=isinstance(client, http.Client))
-    attempt = _Attempt(request, is_sent=not (client.event_hooks["request"] or client.is_closed))
+    attempt = Attempt(request, is_sent=not (client.event_hooks["request"] or client.is_closed))
     token = _attempt.set(attempt)
     # A program may send this request while it handles the failure of an earlier one.
     earlier = sys.exception()
     try:
-        yield
+        yield attempt
     except BaseException as error:
         if attempt.is_sent:
             cause = attempt.response or _find_cause(http, error, earlier)
@@ -104,7 +109,7 @@ def _record_if_metered(response: httpx2.Response) -> bool:
     return attempt is not None
 
 
-def _find_attempt(request: httpx2.Request) -> _Attempt | None:
+def _find_attempt(request: httpx2.Request) -> Attempt | None:
     attempt = _attempt.get(None)
     return attempt if attempt and attempt.request is request else None
 

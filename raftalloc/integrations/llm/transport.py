@@ -235,11 +235,10 @@ class _MeteredTransport:
     def _sending(
         self, request: httpx2.Request, caller: object, exchange: Exchange
     ) -> Iterator[Offer]:
-        offer = Offer(self, caller, exchange)
         with (
-            offer.attached_to(request),
             exchange.waiting(),
-            report_raised(self.http, self.client, request, exchange),
+            report_raised(self.http, self.client, request, exchange) as attempt,
+            Offer(self, caller, exchange, attempt).attached() as offer,
         ):
             yield offer
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+from unittest.mock import ANY
 
 import httpx
 import pytest
@@ -12,11 +13,14 @@ from raftalloc.integrations.llm import rate_limited
 from tests.integrations.llm.support import (
     NO_ROOTS,
     PROMPT,
+    eventually,
     expect_cost,
     recording,
     resolve,
     settled,
+    user,
 )
+from tools.support.mock_provider.replies import json_reply
 
 pytestmark = pytest.mark.slow
 URL = "http://provider.test/v1/chat/completions"
@@ -130,6 +134,94 @@ def test_second_call_from_a_hook_is_billed():
     client = rate_limited(httpx.Client(transport=answering(), event_hooks=hooks), limiter)
     client.post(URL, json=PROMPT)
     assert bills(limiter) == [BILLED] * 2
+
+
+@each_kind
+@pytest.mark.parametrize("wrappers", [1, 2])
+def test_extensions_from_a_hook_and_a_transport_stay_on_the_request(kind, wrappers):
+    def start(request):
+        request.extensions["started"] = 1
+
+    async def start_async(request):
+        start(request)
+
+    def answer(request):
+        request.extensions = {**request.extensions, "sent": 2}
+        return httpx.Response(200, json=REPLY)
+
+    limiter = named(kind)
+    hooks = {"request": [start if kind is SyncRateLimiter else start_async]}
+    client = client_of(kind, transport=httpx.MockTransport(answer), event_hooks=hooks)
+    for _ in range(wrappers):
+        client = rate_limited(client, limiter)
+    assert post(client).request.extensions == {"timeout": ANY, "started": 1, "sent": 2}
+
+
+@pytest.mark.parametrize(
+    ("place", "changes"),
+    [
+        ("request", {"messages": user("Is this safe?")}),
+        ("request", {}),
+        ("response", {}),
+        ("transport", {"messages": user("Is this safe?")}),
+        ("transport", {"model": "guard"}),
+    ],
+)
+def test_guardrail_call_with_the_requests_extensions_is_billed_too(team, provider, place, changes):
+    def check(request):
+        provider.script = lambda: json_reply(
+            {"usage": {"prompt_tokens": 1, "completion_tokens": 1}}
+        )
+        guardrail.post(url, json=PROMPT | changes, extensions=request.extensions)
+        provider.script = lambda: json_reply(large)
+
+    class Checking(httpx.HTTPTransport):
+        def handle_request(self, request):
+            check(request)
+            return super().handle_request(request)
+
+    url = f"{provider.url}/v1/chat/completions"
+    large = {"usage": {"prompt_tokens": 1500, "completion_tokens": 500}}
+    provider.script = lambda: json_reply(large)
+    options = {
+        "request": {"event_hooks": {"request": [check]}},
+        "response": {"event_hooks": {"response": [lambda response: check(response.request)]}},
+        "transport": {"transport": Checking(verify=NO_ROOTS)},
+    }
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    with (
+        rate_limited(httpx.Client(verify=NO_ROOTS), limiter) as guardrail,
+        rate_limited(httpx.Client(verify=NO_ROOTS, **options[place]), limiter) as client,
+    ):
+        client.post(url, json=PROMPT).raise_for_status()
+    eventually(
+        lambda: sum(each.count for each in team.cost().api_usage if each.dimension != "requests"),
+        2002,
+    )
+
+
+@pytest.mark.parametrize(
+    "copy_body",
+    [
+        lambda request: {"content": request.content},
+        lambda request: {"stream": request.stream, "headers": request.headers},
+        lambda request: {"json": json.loads(request.content) | {"user": "ada"}},
+    ],
+    ids=["content", "stream", "more options"],
+)
+def test_copy_for_a_gateway_with_serialized_extensions_is_billed_once(copy_body):
+    def forward(request):
+        extensions = json.loads(json.dumps(request.extensions))
+        url = request.url.copy_with(host="gateway.test")
+        copy = httpx.Request("POST", url, extensions=extensions, **copy_body(request))
+        return inner.handle_request(copy)
+
+    limiter = named(SyncRateLimiter)
+    inner = rate_limited(answering(), limiter)
+    hooks = {"request": [id], "response": [id]}
+    client = httpx.Client(transport=httpx.MockTransport(forward), event_hooks=hooks)
+    post(rate_limited(client, limiter))
+    assert bills(limiter) == [BILLED]
 
 
 def test_wrapped_transport_serves_several_clients_in_turn(team, provider):
