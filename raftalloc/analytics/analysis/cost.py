@@ -41,6 +41,7 @@ from raftalloc.core.model.accounting.billing import (
     INPUT,
     TOKEN_DIMENSIONS,
     UNMETERED,
+    UNMETERED_REQUESTS,
 )
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.accounting.pricing import (
@@ -103,13 +104,16 @@ class Pricing:
         else:
             prices = table.with_costed(provider, model, table.of_model(provider, model))
         has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
-        unmetered = _count_unmetered(bill)
-        if unmetered:
-            self.unpriced[provider, model, UNMETERED, REQUESTS] += unmetered.total()
+        stand_ins = _count_stand_in_tokens(bill)
+        unknown_calls = stand_ins.total()
+        if REQUESTS not in prices or table.charges_by_usage(provider, model):
+            unknown_calls += bill.counts[UNMETERED_REQUESTS]
+        if unknown_calls > 0:
+            self.unpriced[provider, model, UNMETERED, REQUESTS] += unknown_calls
             cost.incomplete = True
-        for name, count in (bill.counts - unmetered).items():
+        for name, count in (bill.counts - stand_ins).items():
             is_covered = name in prices or (name == REQUESTS and prices and has_tokens)
-            if count > 0 and not is_covered and name != COST_NANOS:
+            if count > 0 and not is_covered and name not in (COST_NANOS, UNMETERED_REQUESTS):
                 self.unpriced[provider, model, COSTED.get(name, name), name.rpartition("_")[2]] += (
                     count
                 )
@@ -118,8 +122,8 @@ class Pricing:
         cost.estimated += weigh(prices, tuple(bill.estimated.items())) / _MILLION**2
 
 
-def _count_unmetered(bill: Bill) -> Counter[str]:
-    """Return the tokens that stand for `UNMETERED` calls. Other estimates almost always have more than one."""
+def _count_stand_in_tokens(bill: Bill) -> Counter[str]:
+    """Return the tokens that 0.11.0 stored for calls without usage, one estimated input token each."""
     tokens = +bill.estimated
     requests = tokens.pop(REQUESTS, 0)
     del tokens[COST_NANOS]

@@ -1509,6 +1509,7 @@ class Bill(_message.Message):
     COSTED_CACHE_WRITE_TOKENS_FIELD_NUMBER: _builtins.int
     COSTED_CACHE_WRITE_1H_TOKENS_FIELD_NUMBER: _builtins.int
     COST_NANOS_FIELD_NUMBER: _builtins.int
+    UNMETERED_REQUESTS_FIELD_NUMBER: _builtins.int
     requests: _builtins.int
     input_tokens: _builtins.int
     output_tokens: _builtins.int
@@ -1529,6 +1530,10 @@ class Bill(_message.Message):
     """The cost of those calls, in billionths of a US dollar. It counts if the model's prices are
     imported. Otherwise their tokens are priced like any others.
     """
+    unmetered_requests: _builtins.int
+    """The number of `requests` whose responses reported no usage. Budgets ignore it. Cost reports list
+    them as of unknown cost, unless a request price is their whole cost. Needs rules version 12.
+    """
     def __init__(
         self,
         *,
@@ -1545,10 +1550,11 @@ class Bill(_message.Message):
         costed_cache_write_tokens: _builtins.int = ...,
         costed_cache_write_1h_tokens: _builtins.int = ...,
         cost_nanos: _builtins.int = ...,
+        unmetered_requests: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_read_tokens", b"cache_read_tokens", "cache_write_1h_tokens", b"cache_write_1h_tokens", "cache_write_tokens", b"cache_write_tokens", "cost_nanos", b"cost_nanos", "costed_cache_read_tokens", b"costed_cache_read_tokens", "costed_cache_write_1h_tokens", b"costed_cache_write_1h_tokens", "costed_cache_write_tokens", b"costed_cache_write_tokens", "costed_input_tokens", b"costed_input_tokens", "costed_output_tokens", b"costed_output_tokens", "input_tokens", b"input_tokens", "output_tokens", b"output_tokens", "requests", b"requests", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_read_tokens", b"cache_read_tokens", "cache_write_1h_tokens", b"cache_write_1h_tokens", "cache_write_tokens", b"cache_write_tokens", "cost_nanos", b"cost_nanos", "costed_cache_read_tokens", b"costed_cache_read_tokens", "costed_cache_write_1h_tokens", b"costed_cache_write_1h_tokens", "costed_cache_write_tokens", b"costed_cache_write_tokens", "costed_input_tokens", b"costed_input_tokens", "costed_output_tokens", b"costed_output_tokens", "input_tokens", b"input_tokens", "output_tokens", b"output_tokens", "requests", b"requests", "tokens", b"tokens", "unmetered_requests", b"unmetered_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1697,6 +1703,7 @@ class CallPricing(_message.Message):
     BALANCES_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     TOKENS_PRICED_FIELD_NUMBER: _builtins.int
+    TAKES_UNMETERED_FIELD_NUMBER: _builtins.int
     list_provider: _builtins.str
     """If the model's prices are imported, their provider in genai-prices. Calls should then carry
     their own cost.
@@ -1710,7 +1717,11 @@ class CallPricing(_message.Message):
     quota: _builtins.str
     """The quota that pays for the holder's calls. A server before 0.11.0 sends none."""
     tokens_priced: _builtins.bool
-    """Whether the cluster has a price for the model's tokens or, without a model, for any."""
+    """Whether the API has prices for tokens, and the model has no request price of its own. A call
+    that reports no usage is then of unknown cost.
+    """
+    takes_unmetered: _builtins.bool
+    """Whether bills can have `unmetered_requests`. True from rules version 12."""
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
         """The budgets that bind the holder, for use during an outage."""
@@ -1725,10 +1736,11 @@ class CallPricing(_message.Message):
         balances: _abc.Iterable[Global___BudgetBalance] | None = ...,
         quota: _builtins.str = ...,
         tokens_priced: _builtins.bool = ...,
+        takes_unmetered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "quota", b"quota", "requests_priced", b"requests_priced", "tokens_priced", b"tokens_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "quota", b"quota", "requests_priced", b"requests_priced", "takes_unmetered", b"takes_unmetered", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

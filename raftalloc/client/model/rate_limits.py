@@ -16,7 +16,10 @@ from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 if TYPE_CHECKING:
     from datetime import datetime
 
-BILL_FIELDS: Final = tuple(each.name for each in throttle_pb2.Bill.DESCRIPTOR.fields)
+BILL_FIELDS: Final = tuple(
+    each.name for each in throttle_pb2.Bill.DESCRIPTOR.fields if each.name != "unmetered_requests"
+)
+"""The amounts of a bill that can have a price."""
 BILLED_DIMENSIONS: Final = tuple(name for name in BILL_FIELDS if not name.startswith("cost"))
 DIMENSIONS: Final = ("requests", "tokens", "input_tokens", "output_tokens")
 

@@ -28,6 +28,7 @@ class Meter:
         takes_cost: Whether bills should carry the costs of calls.
         slack: The part of the running calls' estimates that they have not yet incurred.
         start: The bill of the latest call with slack, as of its admission.
+        unmetered_calls: The number of settled calls that reported no usage.
     """
 
     def __init__(self) -> None:
@@ -38,8 +39,9 @@ class Meter:
         self.takes_cost = False
         self.slack = 0
         self.start = 0
+        self.unmetered_calls = 0
         self._ended = self._reported = self._estimated = 0
-        self._sent = self._confirmed = (0, 0)
+        self._sent = self._confirmed = (0, 0, 0)
         self._sample = self._sampled_until = 0
         self._overrun = self._margin = 0
 
@@ -107,6 +109,9 @@ class Meter:
             need=bills.to_proto(need),
             want=bills.to_proto(queued + ahead - stock, COUNT_MAX),
         )
+        if unmetered_calls := self._sent[2]:
+            reading.reported.unmetered_requests = unmetered_calls
+            reading.confirmed_reported.unmetered_requests = self._confirmed[2]
         if self.need != need:
             reading.MergeFrom(MeterReading(least=bills.to_proto(self.need)))
         if self.start:
@@ -140,6 +145,10 @@ class Meter:
         if is_unpriced:  # The operator may import prices before the next call.
             self.knows_pricing = False
 
-    def _totals(self) -> tuple[Bill, Bill]:
+    def _totals(self) -> tuple[Bill, Bill, int]:
+        """Return the reported bill, the estimated bill, and the unmetered calls among the reported."""
         # A permit need not be settled, so its requests count from its admission.
-        return self._reported, self._estimated + ((self.admitted - self._ended) & LANE)
+        estimated = self._estimated + ((self.admitted - self._ended) & LANE)
+        # Older rules would refuse the whole token request, so the count waits until they are raised.
+        takes_unmetered = self.pricing is not None and self.pricing.takes_unmetered
+        return self._reported, estimated, self.unmetered_calls if takes_unmetered else 0

@@ -81,24 +81,25 @@ class Permit:
             reason: The provider's error code, with `BILLING_ERROR`.
             scope: The calls that a pause or a billing error stops.
             usage: The provider's bill, for budgets and reports. Defaults to the amounts above. With
-                no tokens and an outcome other than `SUCCESS`, the call costs nothing. That is also
-                the default after `RATE_LIMITED` and `BILLING_ERROR`.
+                no tokens and an outcome other than `SUCCESS`, the call costs nothing, unless it is
+                `unmetered`. Nothing is also the default after `RATE_LIMITED` and `BILLING_ERROR`.
 
         Raises:
             InvalidRequest: An argument is invalid. The permit stays open.
         """
         actual, bill, is_estimated = self._measure(tokens, input_tokens, output_tokens, usage)
+        is_unmetered = usage is not None and usage.unmetered
         if outcome is not SUCCESS or scope is not LIMIT:
             _check_outcome(outcome, reason, scope)
             is_unmeasured = usage is None and tokens is input_tokens is output_tokens is None
             if (
                 (outcome in _REFUSED)
                 if is_unmeasured
-                else (outcome is not SUCCESS and bill <= LANE)
+                else (outcome is not SUCCESS and bill <= LANE and not is_unmetered)
             ):
                 bill = 0
         delay = 0.0 if retry_after is None else _check_retry_after(retry_after)
-        self._settle(actual, outcome, delay, reason, scope, bill, is_estimated)
+        self._settle(actual, outcome, delay, reason, scope, bill, is_estimated, is_unmetered)
 
     def amend(
         self,
@@ -200,6 +201,7 @@ class Permit:
         scope: ErrorScope,
         bill: Bill,
         is_estimated: bool,
+        is_unmetered: bool = False,
     ) -> None:
         driver = self._driver
         estimate = self._estimate
@@ -212,6 +214,8 @@ class Permit:
                 driver.bound_permits.pop(id(self), None)
             if self._slack:
                 driver.state.meter.slack -= self._slack
+            if is_unmetered:
+                driver.state.meter.unmetered_calls += 1
             billed = self._bill or 0, bill, is_estimated
             self._estimate, self._bill = actual, bill if is_estimated else None
             is_due = driver.state.settle(

@@ -23,6 +23,8 @@ class TokenUsage:
         estimated: Whether the counts are a guess, because the provider reported none.
         cost_nanos: The call's cost in billionths of a US dollar, if it is known. It replaces the
             model's flat prices if those are imported.
+        unmetered: Whether the call has a cost that its response does not report, as a batch job
+            does. Reports then list its cost as unknown, unless a request price covers it.
 
     Raises:
         InvalidRequest: A count is not a whole number from 0 to 10^12.
@@ -35,6 +37,7 @@ class TokenUsage:
     cache_write_1h: int = 0
     estimated: bool = False
     cost_nanos: int | None = None
+    unmetered: bool = False
 
     def __post_init__(self) -> None:
         for name in ("input", "output", "cache_read", "cache_write", "cache_write_1h"):
@@ -46,6 +49,8 @@ class TokenUsage:
             object.__setattr__(self, "cost_nanos", check_count(nanos, "usage.cost_nanos", 0))
         if not isinstance(self.estimated, bool):
             raise InvalidRequest("usage.estimated", "is not a boolean", "pass True or False")
+        if not isinstance(self.unmetered, bool):
+            raise InvalidRequest("usage.unmetered", "is not a boolean", "pass True or False")
 
 
 class UsageRange(NamedTuple):

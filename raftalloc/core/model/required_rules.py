@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.accounting import costs
-from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED
+from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED, UNMETERED_REQUESTS
 from raftalloc.core.model.cluster import access, audit, operations, recovery
 from raftalloc.core.model.commands import (
     NO_BACKFILL,
@@ -37,6 +37,7 @@ from raftalloc.core.model.rules import (
     RULES_8,
     RULES_9,
     RULES_10,
+    RULES_12,
 )
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.constraints import needs_rules_2
@@ -74,6 +75,10 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
 RECOVERY_COMMANDS: Final = (recovery.PauseScheduling, recovery.ResumeScheduling)
 """Allowed under every version: only replicas that can decode them enter recovery mode."""
 
+_ADDED_DIMENSIONS: Final = {
+    **dict.fromkeys((*COSTED, COST_NANOS), RULES_4),
+    UNMETERED_REQUESTS: RULES_12,
+}
 _FEEDBACK_FIELDS_3: Final = ("feedback.scope", "feedback.remaining", "feedback.remaining_age_ms")
 ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
     RULES_2: {
@@ -137,7 +142,7 @@ def required_rules(command: Command) -> int:
         _COMMAND_VERSIONS[type(command)],
         RULES_2 if _has_rules_2_value(command) else RULES_1,
         RULES_3 if _has_billed_value(command) else RULES_1,
-        RULES_4 if _has_costed_bill(command) else RULES_1,
+        _bill_version(command),
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
@@ -226,16 +231,18 @@ def _has_billed_value(command: Command) -> bool:
     )
 
 
-def _has_costed_bill(command: Command) -> bool:
+def _bill_version(command: Command) -> int:
+    """Return the first version that has every dimension of a command's bills."""
     if isinstance(command, throttle.DrawRate):
         reading = command.billing
         counts = reading.reported + reading.estimated + reading.keep + reading.need + reading.want
         counts += reading.confirmed_reported + reading.confirmed_estimated
+        counts += reading.least + reading.start + reading.accrued
     elif isinstance(command, throttle.AcquirePermit | throttle.SettlePermit):
         counts = command.usage
     else:
-        return False
-    return any(name in COSTED or name == COST_NANOS for name, _ in counts)
+        return RULES_1
+    return max((_ADDED_DIMENSIONS.get(name, RULES_1) for name, _ in counts), default=RULES_1)
 
 
 def _caps_concurrency(command: Command) -> bool:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftalloc import Permit
     from raftalloc.api.v1.throttle_pb2 import CallPricing
-    from raftalloc.integrations.llm.forecast import Forecast, Unknowns
+    from raftalloc.integrations.llm.forecast import Caller, Forecast, Unknowns
     from raftalloc.integrations.llm.hosted_tools import HostedTools
     from raftalloc.integrations.llm.prompt_cache import Prediction
 
@@ -101,18 +101,10 @@ class Quote(NamedTuple):
     """
 
     plan: Plan
-    caller: str
+    caller: Caller
     served_model: str
     forecast: Forecast
     pricing: Callable[[], CallPricing | None]
-
-    @property
-    def is_unmetered(self) -> bool:
-        """Whether the call hides its cost, and is not simply priced by the request, like a search API's."""
-        pricing = self.pricing() if self.plan.hides_cost else None
-        if pricing is None:
-            return False
-        return bool(pricing.list_provider) or (pricing.requests_priced and pricing.tokens_priced)
 
     def price(self, counts: Counts, unseen: int | None = None) -> TokenUsage:
         """Price an estimate. For `unseen`, see `Details.unseen_tokens`."""
@@ -331,10 +323,8 @@ class Call(Exchange):
         is_free |= reader.is_refusal or (self._status >= 300 and not reader.reported)
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
-            is_unmetered = self.quote.is_unmetered and not is_free
-            # The cost report recognizes such a call by its one estimated token.
-            least = self.quote.price(Counts(1, 0)) if is_unmetered else TokenUsage()
-            return {**Charge()._asdict(), "usage": least}
+            usage = TokenUsage(unmetered=plan.hides_cost and not is_free)
+            return {**Charge()._asdict(), "usage": usage}
         typical, cautious, unreported = self.quote.forecast
         # Without a limit, the output may be longer than expected.
         visible = reader.document_tokens if estimate.output and not plan.limit[1] else 0

@@ -25,6 +25,13 @@ _BACKGROUND: Final = "\nbackground"
 """Ends the key of background calls, which are usually far longer than the others."""
 
 
+class Caller(NamedTuple):
+    """The calls that share estimates. One customer's must not affect another's."""
+
+    principal: str = ""
+    quota: str = ""
+
+
 class Unknowns(NamedTuple):
     """The parts of a request's usage that its body does not give.
 
@@ -72,20 +79,22 @@ class Forecast(NamedTuple):
 
 
 class Forecaster:
-    """Remembers recent usage by caller and model, and the size of each stored response."""
+    """Remembers recent usage by caller and model, and the size of each principal's stored responses."""
 
     def __init__(self) -> None:
         self._outputs: Recent[deque[int]] = Recent()
         self._surpluses: Recent[deque[int]] = Recent()
         self._responses: Recent[int] = Recent()
 
-    def forecast(self, caller: str, model: str, estimate: Tokens, unknowns: Unknowns) -> Forecast:
+    def forecast(
+        self, caller: Caller, model: str, estimate: Tokens, unknowns: Unknowns
+    ) -> Forecast:
         key = f"{caller} {model}"
         prompt = estimate.input
         # Tool definitions and dense text make a prompt longer than it looks.
         surplus = max(tuple(self._surpluses.get(f"{key} ") or ()), default=0)
         previous_id = unknowns.previous_id
-        stored = self._responses.get(f"{caller} {previous_id}") if previous_id else 0
+        stored = self._responses.get(f"{caller.principal} {previous_id}") if previous_id else 0
         prompt += stored or 0
         similar = _samples(self._surpluses, f"{key} {unknowns.kind}", unknowns)
         is_unknown = unknowns.input or stored is None or unknowns.images > CAUTIOUS_INPUT_TOKENS
@@ -108,7 +117,7 @@ class Forecaster:
         return Forecast(Tokens(prompt, typical), Tokens(prompt + surplus, cautious), unreported)
 
     def record(
-        self, caller: str, model: str, estimate: Tokens, unknowns: Unknowns, actual: Tokens
+        self, caller: Caller, model: str, estimate: Tokens, unknowns: Unknowns, actual: Tokens
     ) -> None:
         """Learn from a call whose usage the provider reported."""
         key = f"{caller} {model}"
@@ -119,8 +128,8 @@ class Forecaster:
         surplus = max(0, actual.input - estimate.input)
         _append(self._surpluses, f"{key} {unknowns.kind}{mode}", surplus)
 
-    def record_response(self, caller: str, response_id: str, actual: Tokens) -> None:
-        self._responses.put(f"{caller} {response_id}", sum(actual))
+    def record_response(self, caller: Caller, response_id: str, actual: Tokens) -> None:
+        self._responses.put(f"{caller.principal} {response_id}", sum(actual))
 
 
 def _likely_surplus(unknowns: Unknowns, similar: tuple[int, ...], stored: int | None) -> int:

@@ -21,7 +21,7 @@ from raftalloc.integrations.llm.billable import Counts
 from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Quote, Retrieval, Sweeper
 from raftalloc.integrations.llm.counting import choose_counting
 from raftalloc.integrations.llm.estimate import Tokens, declared_limit, estimate_tokens
-from raftalloc.integrations.llm.forecast import Forecast, Forecaster, Unknowns
+from raftalloc.integrations.llm.forecast import Caller, Forecast, Forecaster, Unknowns
 from raftalloc.integrations.llm.hosted_tools import find_hosted_tools
 from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object, request_parts
 from raftalloc.integrations.llm.pricing import find_unpriced_tool, load_list_prices
@@ -52,6 +52,7 @@ _BACKGROUND: Final = (
     "a background call counts against its budget only at an estimate, until this process retrieves "
     "its result; retrieve results before you start more"
 )
+_ANY_CALLER: Final = Caller()
 
 _log = logging.getLogger(__name__)
 
@@ -195,7 +196,8 @@ class Meter:
             if not self._has_prices and (known := pricing()) and known.list_provider:
                 await asyncio.to_thread(load_list_prices)
                 self._has_prices = True
-            quote = self.quote(plan, pricing, _payer(principal, limiter, plan), limiter.name)
+            caller = Caller(principal, quota_key(limiter, plan.model))
+            quote = self.quote(plan, pricing, caller, limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = await limiter.acquire(**arguments)
@@ -215,7 +217,8 @@ class Meter:
         admission = Admission(limiter.name, timeout)
         while True:
             pricing = limiter.pricing(plan.model, timeout=admission.time_left())
-            quote = self.quote(plan, pricing, _payer(principal, limiter, plan), limiter.name)
+            caller = Caller(principal, quota_key(limiter, plan.model))
+            quote = self.quote(plan, pricing, caller, limiter.name)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = limiter.acquire(**arguments)
@@ -231,7 +234,7 @@ class Meter:
         self,
         plan: Plan,
         pricing: Callable[[], CallPricing | None],
-        caller: str = "",
+        caller: Caller = _ANY_CALLER,
         limit: str = "",
     ) -> Quote:
         served_model = f"{limit}\n{plan.model}"
@@ -252,7 +255,7 @@ class Meter:
                 self.warn_once(
                     f"the fee for the {tool} tool is missing from budgets and cost reports"
                 )
-        if quote.is_unmetered:
+        if plan.hides_cost and pricing and pricing.tokens_priced:
             self.warn_once(_UNMETERED)
         if plan.is_background and pricing and (pricing.cost_budgeted or pricing.balances):
             self.warn_once(_BACKGROUND)
@@ -283,11 +286,6 @@ class Meter:
             )
         if response_id:
             self._forecaster.record_response(quote.caller, response_id, actual)
-
-
-def _payer(principal: str, limiter: RateLimiter | SyncRateLimiter, plan: Plan) -> str:
-    """Return the key of the calls that share estimates. One customer's must not affect another's."""
-    return f"{principal}\n{quota_key(limiter, plan.model)}\n"
 
 
 def _check_estimate(estimate: object) -> Tokens:

@@ -115,7 +115,7 @@ def test_trends_count_the_tokens_of_calls_that_carry_their_cost():
 
 
 @pytest.mark.parametrize(("tokens", "unpriced"), [(1, ["unmetered"]), (9, [])])
-def test_only_an_estimate_of_one_token_marks_a_call_as_unmetered(tokens, unpriced):
+def test_stored_estimate_of_one_token_still_marks_a_call_as_unmetered(tokens, unpriced):
     log = RecordedLog(LIMIT, set_prices({}, {NAME: {"tokens": 1}}))
     permit, settlement = call(requests=1, input_tokens=tokens)
     log.at(1, permit, replace(settlement, usage_estimated=True))

@@ -9,7 +9,9 @@ from raftalloc.client.throttle import bill as bills
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import SwitchRules, Tick
+from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.state.throttle import meters
+from raftalloc.server.convert.throttle_requests import parse_draw
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
 
@@ -148,3 +150,30 @@ def test_usage_is_packed_into_the_fields_of_its_name(takes_cost):
     tokens = {f"{prefix}{name}_tokens": count for name, count in counts.items()}
     expected = throttle_pb2.Bill(requests=1, cost_nanos=7 if takes_cost else 0, **tokens)
     assert bills.to_proto(bill) == expected
+
+
+def test_unmetered_calls_are_billed_under_rules_11_and_marked_once_under_12():
+    def billed():
+        cluster.run(3)
+        (meter,) = (*cluster.state.meters.active.values(), *cluster.state.meters.retired.values())
+        return dict(meter.reported_total)
+
+    cluster = Cluster(rules=11, requests="1000/s")
+    client = cluster.client()
+    call = client.acquire()
+    client.state.meter.unmetered_calls += 1
+    client.settle(call)
+    assert billed() == {"requests": 1}
+    cluster.apply(SwitchRules(12))
+    for requests in (2, 3):
+        client.settle(client.acquire())
+        assert billed() == {"requests": requests, "unmetered_requests": 1}
+
+
+@pytest.mark.parametrize("field", ["reported", "confirmed_reported", "start"])
+def test_reading_with_unmetered_requests_needs_rules_12(field):
+    bill = {field: {"requests": 1, "unmetered_requests": 1}}
+    request = throttle_pb2.DrawRequest(
+        caller={"name": "llm", "agent_id": "agent"}, holder="holder", sequence=1, billing=bill
+    )
+    assert required_rules(parse_draw(request)) == 12

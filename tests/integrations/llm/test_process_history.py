@@ -61,6 +61,12 @@ def test_stored_response_is_known_only_to_its_principal():
     assert held_by_new_client(credentials_id=2, previous_response_id="resp_1").input > 200_000
 
 
+def test_stored_response_is_known_to_every_quota_of_its_principal():
+    held_by_new_client(quota="triage")
+    assert 510 < held_by_new_client(quota="support", previous_response_id="resp_1").input < 2_000
+    assert held_by_new_client(quota="sales").input < 100
+
+
 def test_own_estimator_does_not_change_the_estimates_of_other_clients():
     held_by_new_client(options={"estimate": lambda _path, _body: Tokens(1, 1)})
     assert held_by_new_client().input < 100

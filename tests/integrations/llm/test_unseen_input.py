@@ -10,7 +10,7 @@ from genai_prices import Usage, calc_price
 from raftalloc.api.v1.throttle_pb2 import CallPricing
 from raftalloc.integrations.llm import Tokens, rate_limited
 from raftalloc.integrations.llm.call import NetworkErrors
-from raftalloc.integrations.llm.forecast import Forecaster, Unknowns
+from raftalloc.integrations.llm.forecast import Caller, Forecaster, Unknowns
 from raftalloc.integrations.llm.meter import Meter
 from tests.integrations.llm.support import cached, eventually, user, words
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -276,7 +276,7 @@ def test_caution_does_not_count_against_rate_limits():
 @pytest.mark.parametrize(("seen", "held"), [(10, 200_010), (900_000, 900_000)])
 def test_earlier_attachments_only_raise_the_caution_and_only_for_attachments(seen, held):
     forecaster = Forecaster()
-    call = ("caller", "model", Tokens(10, 1))
+    call = (Caller(), "model", Tokens(10, 1))
     for _ in range(100):
         forecaster.record(*call, Unknowns(input=True), Tokens(seen, 1))
     assert forecaster.forecast(*call, Unknowns(input=True)).cautious.input == held

@@ -261,3 +261,33 @@ def test_call_without_a_quota_is_rejected_if_the_cluster_requires_one(team, mana
     assert "UNKNOWN_QUOTA" in response.text
     assert response.status == 400
     assert provider.statuses == {200: 1}
+
+
+def test_call_without_usage_is_exact_only_at_its_models_own_request_price(team, manager, provider):
+    prices = {"requests": 0, "gpt-4o": {"input_tokens": 5}, "tts-1": {"requests": 20_000}}
+    manager.set_prices({}, token_rates={team.name: prices})
+    team.serve(allowed=("/v1/*",))
+    provider.script = lambda: json_reply({})
+    assert team.call("/v1/audio/speech", {"model": "tts-1", "input": "Hi"}).status == 200
+    assert team.call("/v1/videos", {"model": "sora-2", "prompt": "A cat"}).status == 200
+    eventually(
+        lambda: [(each.model, each.detail, each.amount) for each in team.cost().unpriced],
+        [("sora-2", "unmetered", 1)],
+    )
+    team.expect_cost(0.02)
+    assert {each.dimension for each in team.cost().api_usage} == {"requests"}
+
+
+def test_conversation_keeps_its_size_when_another_quota_continues_it(team, manager, provider):
+    other = f"{team.name}-support"
+    manager.set_quota(other, {}, parent=team.name)
+    manager.set_prices({}, token_rates={team.name: {"input_tokens": 5, "output_tokens": 0}})
+    stored = {"id": "resp_1", "object": "response", "status": "completed"}
+    body = {"model": "mock", "input": "Hi"}
+    usage = {"input_tokens": 100_000, "output_tokens": 0}
+    provider.script = lambda: json_reply(stored | {"usage": usage})
+    assert team.call("/v1/responses", body).status == 200
+    provider.script = lambda: json_reply(stored | {"id": "resp_2"})
+    body["previous_response_id"] = "resp_1"
+    assert team.call("/v1/responses", body, x_raftalloc_quota=other).status == 200
+    eventually(lambda: team.cost().estimated, pytest.approx(0.5, abs=0.001))

@@ -26,8 +26,10 @@ BILLED_DIMENSIONS: Final = ("requests", *TOKEN_DIMENSIONS)
 COSTED: Final = {f"costed_{name}": name for name in (INPUT, OUTPUT, *CACHE_DIMENSIONS)}
 """The dimensions for the tokens of calls that carry their cost, each with its plain dimension."""
 COST_NANOS: Final = "cost_nanos"
+UNMETERED_REQUESTS: Final = "unmetered_requests"
+"""The dimension that counts the billed requests that reported no usage. It never has a price."""
 UNMETERED: Final = "unmetered"
-"""In a cost report, the calls that report no usage. Each is billed one estimated input token."""
+"""In a cost report, the calls whose cost is unknown because they reported no usage."""
 
 BUDGET_HELD: Final = "BUDGET_HELD"
 """The reason for granting nothing while the rest of a budget is held for other calls."""

@@ -155,11 +155,14 @@ class PriceTable:
     def has_provider(self, provider: str) -> bool:
         return provider in self._listed
 
-    def prices_tokens(self, provider: str, model: str) -> bool:
-        """Return whether a model's tokens have a price. Without a model, any of the provider's counts."""
-        tables = (
-            [self.of_model(provider, model)] if model else self._listed.get(provider, {}).values()
-        )
+    def charges_by_usage(self, provider: str, model: str) -> bool:
+        """Return whether an API has token prices, and the operator gave the model no request price.
+
+        A request price is then not the whole cost of a call. An imported one is a fee on top of the tokens.
+        """
+        if model and self._sources.get((provider, model), {}).get(REQUESTS) == "":
+            return False
+        tables = self._listed.get(provider, {}).values()
         return any(dimension != REQUESTS for table in tables for dimension in table)
 
     def source(self, provider: str, model: str) -> str:
