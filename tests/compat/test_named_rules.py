@@ -210,6 +210,28 @@ WITHOUT_LOG = {
     ("subtype_limits", 10),
     ("complete_sums", 10),
     ("fair_bucket_table", 10),
+    # No log of version 11 depends on these.
+    ("distant_starts", 11),
+    ("lenient_matching", 11),
+    ("short_settle", 11),
+    ("bursts_beside_reservations", 11),
+    ("later_occurrences", 11),
+    ("node_id_matching", 11),
+    ("node_owners", 11),
+    ("pending_tenants", 11),
+    ("session_eviction", 11),
+    ("screened_buckets", 11),
+    ("costed_calls", 11),
+    ("searches_first", 11),
+    ("model_rates", 11),
+    ("generated_agent_ids", 11),
+    ("rivals_as_granted", 11),
+    ("nested_sole_users", 11),
+    ("nominal_above_default", 11),
+    ("total_order", 11),
+    ("subtype_limits", 11),
+    ("complete_sums", 11),
+    ("fair_bucket_table", 11),
 }
 """Only `test_released_version_has_exactly_its_released_rules` notices these flips."""
 CASES = [
