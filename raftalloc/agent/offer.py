@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.machine import discover
 from raftalloc.agent.machine_lock import MachineLock
-from raftalloc.agent.registration import find_node
+from raftalloc.agent.registration import find_node, may_view
 from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.base.sockets import local_ports
@@ -25,7 +25,7 @@ from raftalloc.config.clients import ENDPOINTS_VARIABLE, find_client_tls
 from raftalloc.config.clusters import StartedCluster, down_command, known_clusters, up_command
 from raftalloc.config.discovery import split_endpoints
 from raftalloc.config.user import load_cluster_records
-from raftalloc.errors import ConfigError, Forbidden, RaftallocError
+from raftalloc.errors import ConfigError, RaftallocError
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
@@ -88,10 +88,7 @@ async def claim_machine(
 
 async def is_offered_by(client: Client, *, only_named: bool = False) -> bool:
     """Return whether an allocator is known to have this machine, optionally only under its host name."""
-    try:
-        return bool(await find_own_node_id(client, only_named=only_named))
-    except Forbidden:  # A node's own role may not read.
-        return False
+    return await may_view(client) and bool(await find_own_node_id(client, only_named=only_named))
 
 
 async def remaining_work_s(client: Client) -> int:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.agent.machine import discover
 from raftalloc.api.machine_identity import HOSTNAME, is_same_machine
 from raftalloc.api.node_values import to_layer, to_merge_command
-from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1 import access_pb2, fleet_pb2
 from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.fleet import node_layers
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rules import RULES_6
@@ -62,7 +63,7 @@ async def report_as_program(
     client: Client, request: fleet_pb2.RegisterNodeRequest
 ) -> fleet_pb2.RegisterNodeResponse:
     """Send a program's report. If it may not, return its machine's node without a heartbeat timeout."""
-    with suppress(Forbidden):  # A node's own role may not read.
+    if await may_view(client):
         request = await _repeat_registered_report(client, request)
     try:
         return await merge_node(client, request)
@@ -109,6 +110,11 @@ async def merge_node(
     except Forbidden:  # A node's own role may not read.
         existing = None
     return await client.fleet.register_node(merge_locally(request, existing))
+
+
+async def may_view(client: Client) -> bool:
+    """Return whether the caller may read nodes. A node's own role may not, and trying would record a denial."""
+    return (await client.access.can_i(access_pb2.CanIRequest(permission=VIEW))).allowed
 
 
 async def find_node(client: Client, node_id: str) -> fleet_pb2.Node | None:

@@ -43,7 +43,7 @@ from raftalloc.client.stubs.services import (
     UsageService,
 )
 from raftalloc.client.stubs.throttle import ThrottleService
-from raftalloc.errors import Forbidden, InvalidRequest, Overloaded
+from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
@@ -267,8 +267,8 @@ async def check_reachable(client: Client) -> None:
         if contact.is_congested:
             return
         timeout = max(timeout - (loop_time() - started_at), timeout / 2)
-    with suppress(Forbidden, Overloaded):  # A node may not read.
-        await client.usage.utilization(timeout=timeout)
+    with suppress(Overloaded):
+        await client.access.who_am_i(timeout=timeout)  # It needs no permission.
 
 
 def _build_router(

@@ -4,8 +4,12 @@ import asyncio
 
 import pytest
 
-from raftalloc.api.v1 import audit_pb2, quotas_pb2
+from raftalloc.agent.offer import is_offered_by
+from raftalloc.api.v1 import audit_pb2, fleet_pb2, quotas_pb2
+from raftalloc.cli.commands.fleet.node import _register
+from raftalloc.client.client import check_reachable
 from raftalloc.errors import Forbidden
+from raftalloc.server.transport.call_audit import CallAuditor
 from raftalloc.service.leader import call_log
 from tests.server.auth.support import apply, request, run, two_tenants
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -33,5 +37,24 @@ def test_each_denied_attempt_names_its_quota(monkeypatch):
                 await asyncio.sleep(call_log.REPORT_SECONDS)
                 records = (await harness.admin.audit.read(denials)).records
         assert [record.name for record in records] == ["trading", "trading", "risk", "trading"]
+
+    run(scenario)
+
+
+def test_node_role_registers_without_a_denial(monkeypatch):
+    denials = []
+    monkeypatch.setattr(CallAuditor, "record_denial", lambda _, rpc, *__: denials.append(rpc.name))
+
+    async def scenario(harness):
+        node = await harness.as_principal("box", "node")
+        await check_reachable(node)
+        assert not await is_offered_by(node)
+        merge = fleet_pb2.NodeMerge(source=fleet_pb2.NodeMerge.SOURCE_OPERATOR)
+        settings = fleet_pb2.RegisterNodeRequest(node_id="box", capacity={"cpu": 2000}, merge=merge)
+        assert (await _register(node, settings)).node.node_id == "box"
+        assert denials == []
+        with pytest.raises(Forbidden):
+            await node.fleet.list_nodes()
+        assert denials == ["Fleet/ListNodes"]
 
     run(scenario)

@@ -118,8 +118,12 @@ def test_schedule_equals_a_walk_over_the_minutes_around_each_clock_change(seed):
 
 @pytest.mark.parametrize(
     ("schedule", "zone", "count"),
-    [("* 2 * 3 0L", "Europe/Berlin", 0), ("0 0 */28 2 1#5", "UTC", 2)],
-    ids=["always skipped", "every 28 years"],
+    [
+        ("* 2 * 3 0L", "Europe/Berlin", 0),
+        ("*/60 2 * 10 0L", "Europe/Berlin", 2 * 51),
+        ("0 0 */28 2 1#5", "UTC", 2),
+    ],
+    ids=["always skipped", "always repeated", "every 28 years"],
 )
 def test_search_for_starts_ends(schedule, zone, count):
     assert len(list(cron.starts_after(schedule, zone, JANUARY_2027_MS))) == count

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftalloc import AllocationLost, ResourceManager, ResourceRequest
+from raftalloc.api.v1.allocator_pb2 import MigrateRequest
 from raftalloc.client.handles.cleanup import build_release_request
 from tests.manager.allocations.site import POD
 from tools.support.waiting import until
@@ -82,6 +83,22 @@ def test_release_by_another_process_is_logged_once(on_site, caplog, options, is_
     on_site(scenario)
     (message,) = [each for each in caplog.messages if " is lost" in each or " ended" in each]
     assert "RELEASED" in message or not is_noticed
+
+
+def test_release_of_a_replacement_by_another_process_is_logged(on_site, caplog):
+    async def scenario(site):
+        held = await site.acquire()
+        await site.harness.add_node("spare", cpu=1_000_000)
+        await site.harness.admin.allocator.migrate(MigrateRequest(allocation_id=held.id))
+        await held.wait_moved()
+        await held.finish_move()
+        other_process = await site.start_process()
+        (replacement,) = await other_process.allocations_of(POD, keep_alive=False)
+        await replacement.release()
+        await until(lambda: held.lost)
+        assert f"stop using allocation {replacement.id}" in caplog.text
+
+    on_site(scenario)
 
 
 async def awaits_loss(manager):

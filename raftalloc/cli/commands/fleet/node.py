@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.agent.registration import find_node, merge_node
+from raftalloc.agent.registration import find_node, may_view, merge_node
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
@@ -17,7 +17,7 @@ from raftalloc.client.stubs.quotas import check_subtypes
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, display_unit, unit_scale
 from raftalloc.core.model.resources.card_identity import UUIDS_PREFIX
-from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -447,10 +447,9 @@ def parse_capacity(words: Sequence[str], devices: Sequence[str]) -> dict[str, in
 async def _register(
     client: Client, request: fleet_pb2.RegisterNodeRequest
 ) -> fleet_pb2.RegisterNodeResponse:
-    try:
-        existing = await find_node(client, request.node_id)
-    except Forbidden:  # A node's own role may not read.
+    if not await may_view(client):
         return await merge_node(client, request)
+    existing = await find_node(client, request.node_id)
     if existing is not None and request.provider and not existing.provider:
         raise InvalidRequest(
             "node_id",

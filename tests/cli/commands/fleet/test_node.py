@@ -3,11 +3,17 @@
 import pytest
 
 from raftalloc.api.v1 import (
+    access_pb2,
     fleet_pb2,
     usage_pb2,
 )
 from raftalloc.cli.output import Exit
 from raftalloc.errors import Rejected
+
+
+@pytest.fixture(autouse=True)
+def may_view(fake_cluster):
+    fake_cluster.respond("CanI", access_pb2.CanIResponse(allowed=True))
 
 
 def test_node_is_registered_with_devices_and_attributes(fake_cluster, raftalloc):
