@@ -7,9 +7,8 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
-from raftalloc.client.handles.suppliers import find_outages, read_suppliers
 from raftalloc.errors import OutcomeUnknown, Unavailable
-from raftalloc.web.arguments import parse_message, take_text
+from raftalloc.web.arguments import parse_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -77,14 +76,6 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
         if request.at_time_ms:  # Pin later pages to the same log index.
             request.at_index = response.index
             request.at_time_ms = 0
-
-
-async def list_outages(client: Client, arguments: Arguments) -> list[dict[str, object]]:
-    """Return the upcoming drains and maintenance of `node_ids`, which has one ID on each line."""
-    node_ids = take_text(arguments, "node_ids").split("\n")
-    at_time_ms = parse_message(arguments, fleet_pb2.ListNodesRequest).at_time_ms
-    nodes = await read_suppliers(client, filter(None, node_ids), at_time_ms=at_time_ms)
-    return [outage._asdict() for outage in find_outages(nodes)]
 
 
 def _add_totals(totals: Totals, kind: str, nodes: Iterable[tuple[Any, ...]]) -> None:

@@ -82,7 +82,6 @@ _QUERIES: Final = {
     "utilization": Query(rpc(lambda c: c.usage.utilization, usage_pb2.UtilizationRequest)),
     "fleet": Query(fleet.summarize_nodes),
     "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
-    "outages": Query(fleet.list_outages, DETAIL_SECONDS),
     "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
     "queue": Query(scheduling.list_pending),
     "queue_ids": Query(scheduling.list_pending_ids, QUEUE_SECONDS_MAX, QUEUE_SECONDS_MAX),

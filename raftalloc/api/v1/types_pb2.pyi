@@ -1146,6 +1146,7 @@ class Allocation(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     OVERTAKEN_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
+    OUTAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     request_id: _builtins.int
     """The ID of the originating request. The members of a request with `count` n have the IDs
@@ -1244,6 +1245,12 @@ class Allocation(_message.Message):
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holders]:
         """For such a request, the present holders of each kind that it asked for."""
 
+    @_builtins.property
+    def outage(self) -> Global___Outage:
+        """While live, the earliest outage of a supplier that the caller may view, even if the allocation
+        is due to end before it. Set by Get, List, Renew and Resize, except in columns and batches.
+        """
+
     def __init__(
         self,
         *,
@@ -1287,14 +1294,45 @@ class Allocation(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         overtaken: _builtins.str = ...,
         holders: _abc.Iterable[Global___Holders] | None = ...,
+        outage: Global___Outage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "outage", b"outage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "holders", b"holders", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "holders", b"holders", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "outage", b"outage", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Allocation: _TypeAlias = Allocation  # noqa: Y015
+
+@_typing.final
+class Outage(_message.Message):
+    """The time at which a drain or maintenance ends the work that is still on a node or provider."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_MS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    at_ms: _builtins.int
+    """The drain deadline, or the start of the maintenance window."""
+    cause: _builtins.str
+    """`drain` or `maintenance`."""
+    node_id: _builtins.str
+    """The node or provider."""
+    def __init__(
+        self,
+        *,
+        at_ms: _builtins.int = ...,
+        cause: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "cause", b"cause", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Outage: _TypeAlias = Outage  # noqa: Y015
 
 @_typing.final
 class LostPeriod(_message.Message):

@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2, usage_pb2
+from raftalloc.api.v1 import allocator_pb2, types_pb2, usage_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.cards import name_cards
+from raftalloc.cli.commands.requests.cards import CardNames, read_card_names
 from raftalloc.cli.commands.requests.tables import allocation_table, print_allocation
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, default_agent_of, list_selected
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.cleanup import build_release_request
-from raftalloc.client.handles.suppliers import find_outages, read_suppliers, supplier_ids
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -290,7 +289,7 @@ def list_allocations(
 
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
-    nodes: list[fleet_pb2.Node] = []
+    cards: CardNames = {}
     at_ms = request.at_time_ms or None
 
     async def call(client: Client) -> allocator_pb2.ListResponse:
@@ -303,7 +302,7 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
             response.allocations.append(allocation)
         if not connection.as_json:
             moment = {"at_index": request.at_index, "at_time_ms": request.at_time_ms}
-            nodes.extend(await read_suppliers(client, supplier_ids(response.allocations), **moment))
+            cards.update(await read_card_names(client, response.allocations, **moment))
             if request.at_index:  # A listing does not state its time.
                 usage = usage_pb2.UtilizationRequest(at_index=request.at_index)
                 at_ms = (await client.usage.utilization(usage)).at_ms
@@ -314,13 +313,7 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
     def print_text() -> None:
         with_age = at_ms is None or sys.stdout.isatty()  # A pipe keeps its set of columns.
         output.print_table(
-            allocation_table(
-                response.allocations,
-                name_cards(nodes),
-                outages=find_outages(nodes),
-                with_age=with_age,
-                at_ms=at_ms,
-            )
+            allocation_table(response.allocations, cards, with_age=with_age, at_ms=at_ms)
         )
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
@@ -335,13 +328,7 @@ def show_allocation(connection: Connection, allocation_id: AllocationId) -> None
     response = connection.call(
         lambda client: client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
     )
-
-    def print_text() -> None:
-        node_ids = supplier_ids([response.allocation])
-        nodes = connection.call(lambda client: read_suppliers(client, node_ids))
-        print_allocation(response.allocation, find_outages(nodes))
-
-    connection.show(response, print_text)
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 @app.command("renew")

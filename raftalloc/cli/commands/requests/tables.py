@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.cli.table import Table
-    from raftalloc.client.handles.suppliers import Outage
 
 _OPTIONAL_COLUMNS: Final = (
     "ENDS", "CARDS", "WHERE", "AGE", "PROGRAM", "USER", "PROJECT", "PRIORITY", "WORKFLOW", "TOKEN",
@@ -27,7 +26,6 @@ def allocation_table(
     allocations: Sequence[types_pb2.Allocation],
     cards: CardNames | None = None,
     *,
-    outages: Sequence[Outage] = (),
     with_age: bool = False,
     at_ms: int | None = None,
 ) -> Table:
@@ -50,7 +48,7 @@ def allocation_table(
             output.format_amounts(allocation.resources),
             format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            _format_end(allocation, outages, is_past_state=at_ms is not None),
+            _format_end(allocation, is_past_state=at_ms is not None),
             *(cells[number] for cells in optional.values()),
         )
         for number, allocation in enumerate(allocations)
@@ -70,36 +68,30 @@ def allocation_table(
     return output.table("", columns, rows, _OPTIONAL_COLUMNS)
 
 
-def _format_end(
-    allocation: types_pb2.Allocation, outages: Sequence[Outage], *, is_past_state: bool
-) -> str:
+def _format_end(allocation: types_pb2.Allocation, *, is_past_state: bool) -> str:
     """Return when a wait or a run ends. The expiry of a lease is no end, since its holder renews it."""
     format_time = partial(output.format_relative_time, is_past_state=is_past_state)
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
         return _format_wait_deadline(allocation, format_time)
-    end_ms, _ = _find_end(allocation, outages)
+    end_ms, _ = _find_end(allocation)
     return format_time(end_ms)
 
 
-def _find_end(
-    allocation: types_pb2.Allocation, outages: Sequence[Outage]
-) -> tuple[int, Outage | None]:
+def _find_end(allocation: types_pb2.Allocation) -> tuple[int, types_pb2.Outage | None]:
     """Return the earliest known end, or 0, and the outage that causes it, if any."""
     ends = allocation.ended_ms, allocation.preempt_ms, allocation.migrate_ms, allocation.ends_ms
     end_ms = min(filter(None, ends), default=0)
-    outage = next((each for each in outages if each.node_id in allocation.suppliers.values()), None)
-    if outage and not 0 < end_ms < outage.at_ms:
+    outage = allocation.outage
+    if outage.at_ms and not 0 < end_ms < outage.at_ms:
         return outage.at_ms, outage
     return end_ms, None
 
 
-def _describe_end(
-    allocation: types_pb2.Allocation, outages: Sequence[Outage]
-) -> list[tuple[str, str]]:
+def _describe_end(allocation: types_pb2.Allocation) -> list[tuple[str, str]]:
     """Return the row of the end, and that of an outage that causes it."""
     if allocation.ended_ms:
         return [("ends", output.format_brief_time(allocation.ends_ms))]
-    end_ms, outage = _find_end(allocation, outages)
+    end_ms, outage = _find_end(allocation)
     time = output.format_brief_time(end_ms)
     if outage:
         return [("ends", time), ("cause of end", f"{outage.cause} of {outage.node_id}")]
@@ -113,7 +105,7 @@ def _format_wait_deadline(request: types_pb2.Allocation, format_time: Callable[[
     return format_time(request.deadline_ms)
 
 
-def print_allocation(allocation: types_pb2.Allocation, outages: Sequence[Outage] = ()) -> None:
+def print_allocation(allocation: types_pb2.Allocation) -> None:
     """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
     rows = [
@@ -132,7 +124,7 @@ def print_allocation(allocation: types_pb2.Allocation, outages: Sequence[Outage]
         ("wait deadline", _format_wait_deadline(allocation, output.format_brief_time)),
         ("granted", output.format_brief_time(allocation.granted_ms)),
         ("lease until", output.format_brief_time(allocation.expires_ms)),
-        *_describe_end(allocation, outages),
+        *_describe_end(allocation),
         ("ended", output.format_brief_time(allocation.ended_ms)),
         ("ended by", allocation.terminated_by),
         ("reason given", allocation.termination_reason),

@@ -14,7 +14,6 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.events.main import show_event
 from raftalloc.cli.commands.requests.tables import allocation_table
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.client.handles.suppliers import find_outages, read_suppliers, supplier_ids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -58,8 +57,7 @@ def watch(
             for watched_id in ids
         ]
         if not connection.as_json:
-            outages = find_outages(await read_suppliers(client, supplier_ids(allocations)))
-            output.print_table(allocation_table(allocations, outages=outages))
+            output.print_table(allocation_table(allocations))
         tracker = WatchTracker(allocations, until)
         if tracker.remaining:
             async with contextlib.aclosing(client.events.watch(request)) as responses:

@@ -477,6 +477,9 @@ class Reservations:
         windows = (self.by_id[each] for each in self._maintenance_by_supplier.get(node_id, ()))
         return sorted(windows, key=_by_start)
 
+    def has_maintenance(self) -> bool:
+        return bool(self._maintenance_by_supplier)
+
     def maintenance_suppliers(self) -> list[str]:
         """Return the IDs of the suppliers that have maintenance windows, in order."""
         return sorted(self._maintenance_by_supplier)

@@ -4,7 +4,7 @@ import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
-import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, queryOutages, workflowLink } from "../widgets/requests.js";
+import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, workflowLink } from "../widgets/requests.js";
 
 // A wait without a limit is stored as ten years.
 const ENDLESS_WAIT = 9 * 366 * DAY;
@@ -64,7 +64,7 @@ function requestFacts({ id, index, granted_ms }) {
 }
 
 function end(allocation) {
-  const [endMs, outage] = findEnd(allocation, queryOutages([allocation]));
+  const [endMs, outage] = findEnd(allocation);
   const reason = outage ? [`, for the ${outage.cause} of `, nodeLink(outage.node_id)] : allocation.end_imposed && ", if a reservation needs its resources";
   return endMs > 0 && [fullTime(endMs), reason];
 }

@@ -4,7 +4,6 @@ import { whoCan } from "../access.js";
 import { h } from "../dom.js";
 import { MINUTE, capitalize, count, duration, number, time, words } from "../format.js";
 import { now, route } from "../router.js";
-import { queryAt } from "../store.js";
 import { allocationAction } from "./actions.js";
 import { filterChip } from "./inputs.js";
 import { allocationLink, badge, elapsed, fullTime, link, moment, muted, nodeLink, quotaLink, resources, sentence, stacked } from "./layout.js";
@@ -97,23 +96,16 @@ export function demand(allocation) {
   return h("span.chips", members, resources(allocation.resources));
 }
 
-/** Returns the upcoming drains and maintenance of some allocations' nodes and providers, earliest first. */
-export function queryOutages(allocations) {
-  const ids = new Set(allocations.flatMap((each) => Object.values(each.suppliers)));
-  return (ids.size > 0 && queryAt("outages", { node_ids: [...ids].sort().join("\n") }).data) || [];
-}
-
 /** Returns an allocation's earliest known end, or 0, and the outage that causes it, if any. */
-export function findEnd({ preempt_ms, migrate_ms, ends_ms, suppliers }, outages) {
+export function findEnd({ preempt_ms, migrate_ms, ends_ms, outage }) {
   const endMs = Math.min(...[preempt_ms, migrate_ms, ends_ms].filter(Boolean));
-  const outage = outages.find(({ node_id, at_ms }) => at_ms <= endMs && Object.values(suppliers).includes(node_id));
-  return [outage?.at_ms ?? (endMs < Infinity ? endMs : 0), outage];
+  if (outage && outage.at_ms <= endMs) return [outage.at_ms, outage];
+  return [endMs < Infinity ? endMs : 0, null];
 }
 
 export function allocationTable(allocations, { ofNode = false } = {}) {
-  const outages = queryOutages(allocations);
   const end = (row) => {
-    const [endMs, outage] = findEnd(row, outages);
+    const [endMs, outage] = findEnd(row);
     return stacked(moment(endMs), outage && h("span", { title: `The ${outage.cause} of ${outage.node_id}` }, outage.cause));
   };
   return (ofNode ? pagedTable : table)(allocations, rowKey, [
