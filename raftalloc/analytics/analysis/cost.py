@@ -106,12 +106,13 @@ class Pricing:
         has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
         stand_ins = _count_stand_in_tokens(bill)
         unknown_calls = stand_ins.total()
-        if REQUESTS not in prices or table.charges_by_usage(provider, model):
+        if table.charges_by_usage(provider, model):
             unknown_calls += bill.counts[UNMETERED_REQUESTS]
         if unknown_calls > 0:
             self.unpriced[provider, model, UNMETERED, REQUESTS] += unknown_calls
             cost.incomplete = True
-        for name, count in (bill.counts - stand_ins).items():
+        unlisted = bill.counts - stand_ins - Counter({REQUESTS: unknown_calls})
+        for name, count in unlisted.items():
             is_covered = name in prices or (name == REQUESTS and prices and has_tokens)
             if count > 0 and not is_covered and name not in (COST_NANOS, UNMETERED_REQUESTS):
                 self.unpriced[provider, model, COSTED.get(name, name), name.rpartition("_")[2]] += (

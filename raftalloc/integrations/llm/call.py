@@ -323,7 +323,7 @@ class Call(Exchange):
         is_free |= reader.is_refusal or (self._status >= 300 and not reader.reported)
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
-            usage = TokenUsage(unmetered=plan.hides_cost and not is_free)
+            usage = TokenUsage(unmetered=not is_free and self._is_unmetered())
             return {**Charge()._asdict(), "usage": usage}
         typical, cautious, unreported = self.quote.forecast
         # Without a limit, the output may be longer than expected.
@@ -353,6 +353,12 @@ class Call(Exchange):
             output = max(output, min(estimate.output, DEFAULT_OUTPUT_TOKENS), visible)
             counted = reader.usage(Tokens(reserved.input_tokens, output))
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
+
+    def _is_unmetered(self) -> bool:
+        """Whether to mark a call without usage. A failure is free where a request price is the whole cost."""
+        has_succeeded = self.feedback is not None and self.feedback.outcome is CallOutcome.SUCCESS
+        pricing = self.quote.pricing()
+        return self.plan.hides_cost and (has_succeeded or bool(pricing and pricing.tokens_priced))
 
 
 class Retrieval(Exchange):

@@ -65,7 +65,7 @@ _NO_USAGE: Final = re.compile(
 )
 # These look like generations, but are free.
 _FREE: Final = re.compile(r"/(moderations|threads/[^/]+/messages)$")
-PROMPT_FIELDS: Final = ("messages", "input", "prompt", "contents")
+_PROMPT_FIELDS: Final = ("messages", "input", "prompt", "contents")
 _UNPRINTABLE: Final = re.compile(r"[^!-~]")
 # Vertex AI, Bedrock, whose model may be an ARN with a slash, and Azure.
 _MODEL_IN_PATH: Final = re.compile(
@@ -120,7 +120,7 @@ def runs_model(path: str, body: JsonObject) -> bool:
         return False
     if _reports_usage(path) or path.endswith(_UPLOADS):
         return True
-    has_prompt = any(field in body for field in PROMPT_FIELDS)
+    has_prompt = any(field in body for field in _PROMPT_FIELDS)
     return has_prompt and ("max_tokens" in body or bool(model_name(path, body)))
 
 

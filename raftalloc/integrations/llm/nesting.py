@@ -4,7 +4,7 @@ The outer wrapper cannot know of the inner one, so it takes a permit and offers 
 wrapper takes that over for the first attempt, and gets its own permit for each retry.
 
 The offer is a key in the request's extensions, which survive a transport that copies or serializes them.
-A hook or transport may also pass them to a call of its own, which must not take the permit.
+A hook may pass them to a call of its own, so the offer is open only while the request is in the transport.
 """
 
 from __future__ import annotations
@@ -13,9 +13,6 @@ import contextlib
 from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Final
-
-from raftalloc.integrations.llm.endpoints import PROMPT_FIELDS
-from raftalloc.integrations.llm.payload import parse_object
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,22 +55,7 @@ def take_offer(request: httpx2.Request, wrapper: object, caller: object) -> Exch
     for offer in filter(None, map(_open_offers.get, list(request.extensions))):
         is_open = offer.attempt.is_in_transport and not offer.is_taken
         is_for_us = offer.caller == caller and offer.wrapper is not wrapper
-        if is_open and is_for_us and _is_same_call(request, offer.attempt.request):
+        if is_open and is_for_us:
             offer.is_taken = True
             return offer.exchange
     return None
-
-
-def _is_same_call(request: httpx2.Request, original: httpx2.Request) -> bool:
-    """Check for the original or a copy, to which a transport may have given another URL or other options."""
-    try:
-        if request.content == original.content:
-            return True
-    except RuntimeError:  # RequestNotRead: a streamed upload, which must not be buffered
-        return request.headers.get("content-length") == original.headers.get("content-length")
-    body = parse_object(request.content)
-    original_body = parse_object(original.content)
-    has_prompt = any(field in body for field in PROMPT_FIELDS)
-    return has_prompt and all(
-        body.get(field) == original_body.get(field) for field in ("model", *PROMPT_FIELDS)
-    )

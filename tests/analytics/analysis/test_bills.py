@@ -120,3 +120,30 @@ def test_stored_estimate_of_one_token_still_marks_a_call_as_unmetered(tokens, un
     permit, settlement = call(requests=1, input_tokens=tokens)
     log.at(1, permit, replace(settlement, usage_estimated=True))
     assert [each.detail for each in report(log).unpriced] == unpriced
+
+
+@pytest.mark.parametrize(
+    ("prices", "unpriced"),
+    [
+        ({}, [("requests", 3)]),
+        ({"other": {"requests": 5}}, [("requests", 3)]),
+        ({"requests": 5}, []),
+        ({"tokens": 1}, [("requests", 1), ("unmetered", 2)]),
+        ({"other": {"tokens": 1}}, [("requests", 1), ("unmetered", 2)]),
+        ({"tokens": 1, "requests": 0}, [("unmetered", 2)]),
+    ],
+)
+def test_call_without_usage_is_listed_at_most_once(prices, unpriced):
+    log = RecordedLog(LIMIT, set_prices({}, {NAME: prices}))
+    log.at(1, *call("video", requests=3, unmetered_requests=2))
+    assert sorted((each.detail, each.amount) for each in report(log).unpriced) == unpriced
+
+
+@pytest.mark.parametrize(("source", "unpriced"), [("", []), ("openai/video", ["unmetered"])])
+def test_imported_request_price_is_not_the_whole_cost(source, unpriced):
+    log = RecordedLog(LIMIT, set_prices({}, {NAME: {"video": {"tokens": 1, "requests": 5}}}))
+    log.at(1, *call("video", requests=1, unmetered_requests=1))
+    rates = tuple(replace(each, source=source) for each in log.state.prices.token_prices)
+    prices = replace(log.state.prices, token_prices=rates)
+    found = log.analyze(cost_report, CostRequest(by="model", from_ms=EPOCH_MS), prices)
+    assert [each.detail for each in found.unpriced] == unpriced

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.throttle import bill as bills
 from raftalloc.client.throttle.usage import TokenUsage
+from raftalloc.client.throttle.waiters import WaitQueue
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.model.required_rules import required_rules
@@ -168,6 +169,19 @@ def test_unmetered_calls_are_billed_under_rules_11_and_marked_once_under_12():
     for requests in (2, 3):
         client.settle(client.acquire())
         assert billed() == {"requests": requests, "unmetered_requests": 1}
+
+
+def test_reading_has_the_confirmed_unmetered_calls_as_the_baseline_of_a_new_meter():
+    cluster = Cluster(requests="1000/s")
+    client = cluster.client()
+    meter = client.state.meter
+    for calls in (1, 2):
+        call = client.acquire()
+        meter.unmetered_calls += 1
+        client.settle(call)
+        cluster.run(3)
+        reading = meter.read(None, WaitQueue(), 0, 0)
+        assert reading.confirmed_reported.unmetered_requests == calls
 
 
 @pytest.mark.parametrize("field", ["reported", "confirmed_reported", "start"])

@@ -164,15 +164,16 @@ def test_extensions_from_a_hook_and_a_transport_stay_on_the_request(kind, wrappe
         ("request", {}),
         ("response", {}),
         ("transport", {"messages": user("Is this safe?")}),
-        ("transport", {"model": "guard"}),
     ],
 )
-def test_guardrail_call_with_the_requests_extensions_is_billed_too(team, provider, place, changes):
+def test_guardrail_call_is_billed_too(team, provider, place, changes):
     def check(request):
         provider.script = lambda: json_reply(
             {"usage": {"prompt_tokens": 1, "completion_tokens": 1}}
         )
-        guardrail.post(url, json=PROMPT | changes, extensions=request.extensions)
+        # In a transport, the extensions would identify the call as a rewritten copy.
+        extensions = {} if place == "transport" else request.extensions
+        guardrail.post(url, json=PROMPT | changes, extensions=extensions)
         provider.script = lambda: json_reply(large)
 
     class Checking(httpx.HTTPTransport):
@@ -206,8 +207,10 @@ def test_guardrail_call_with_the_requests_extensions_is_billed_too(team, provide
         lambda request: {"content": request.content},
         lambda request: {"stream": request.stream, "headers": request.headers},
         lambda request: {"json": json.loads(request.content) | {"user": "ada"}},
+        lambda request: {"json": json.loads(request.content) | {"messages": user("[REDACTED]")}},
+        lambda request: {"json": json.loads(request.content) | {"model": "fallback"}},
     ],
-    ids=["content", "stream", "more options"],
+    ids=["content", "stream", "more options", "other prompt", "other model"],
 )
 def test_copy_for_a_gateway_with_serialized_extensions_is_billed_once(copy_body):
     def forward(request):
@@ -222,6 +225,26 @@ def test_copy_for_a_gateway_with_serialized_extensions_is_billed_once(copy_body)
     client = httpx.Client(transport=httpx.MockTransport(forward), event_hooks=hooks)
     post(rate_limited(client, limiter))
     assert bills(limiter) == [BILLED]
+
+
+def test_redactor_between_two_wrappers_needs_only_one_slot(team, provider):
+    def redact(request):
+        body = json.loads(request.content) | {"messages": user("[REDACTED]")}
+        copy = httpx.Request("POST", request.url, json=body, extensions=request.extensions)
+        return inner.handle_request(copy)
+
+    team.manager.set_rate_limit(team.name, requests="1000/s", concurrency=1)
+    provider.script = lambda: json_reply(REPLY)
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    with (
+        rate_limited(httpx.HTTPTransport(verify=NO_ROOTS), limiter) as inner,
+        rate_limited(httpx.Client(transport=httpx.MockTransport(redact)), limiter) as client,
+    ):
+        client.post(f"{provider.url}/v1/chat/completions", json=PROMPT).raise_for_status()
+    eventually(
+        lambda: {each.dimension: each.count for each in team.cost().api_usage},
+        {"requests": 1, "input_tokens": 3, "output_tokens": 5},
+    )
 
 
 def test_wrapped_transport_serves_several_clients_in_turn(team, provider):

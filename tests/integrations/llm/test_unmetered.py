@@ -85,3 +85,22 @@ def test_call_that_times_out_is_marked_and_one_that_is_refused_is_not(team):
         client.post("http://provider.test/v1/videos", json=VIDEO)
     eventually(lambda: usage(team), [("requests", 1, 0)])
     assert unknown_calls(team) == {"sora-2": 1}
+
+
+@pytest.mark.parametrize("error", [httpx.ReadTimeout, httpx.RemoteProtocolError])
+def test_failed_call_is_free_if_the_api_has_only_a_request_price(team, error):
+    def answer(request):
+        if request.url.path == "/broken":
+            raise error("no response")
+        return httpx.Response(200, json={})
+
+    set_prices(team, {"requests": 5_000})
+    limiter = team.manager.rate_limiter(team.name, agent_type=team.name)
+    client = rate_limited(httpx.Client(transport=httpx.MockTransport(answer)), limiter)
+    with pytest.raises(error):
+        client.post("http://provider.test/broken", json={"query": "cats"})
+    client.post("http://provider.test/search", json={"query": "cats"})
+    # The tokens of a last call show that the earlier bills have arrived.
+    limiter.acquire().settle(input_tokens=7)
+    eventually(lambda: sorted(usage(team)), [("input_tokens", 7, 0), ("requests", 2, 0)])
+    assert team.cost().total == pytest.approx(0.01)
