@@ -172,12 +172,16 @@ def ancestors(pid: int) -> list[int]:
         return []
 
 
-def parent_id(pid: int) -> int:
-    """Return the ID of a process's parent, or 0 if the process is gone."""
-    try:
-        return psutil.Process(pid).ppid()
-    except psutil.Error:
-        return 0
+def pipe_ends(pid: int, access: int) -> dict[int, str]:
+    """Return the pipes that a process has open for `stat.S_IRUSR` or `S_IWUSR`, by descriptor. This needs Linux."""
+    pipes = {}
+    with suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # The descriptor has just been closed.
+                target = os.readlink(link)
+                if target.startswith("pipe:") and link.lstat().st_mode & access:
+                    pipes[int(link.name)] = target
+    return pipes
 
 
 def is_fork(pid: int) -> bool:

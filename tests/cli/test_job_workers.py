@@ -1,5 +1,6 @@
 """Which processes of a job are spared the first SIGTERM, and for how long."""
 
+import stat
 from typing import NamedTuple
 
 import pytest
@@ -8,6 +9,7 @@ from raftalloc.cli.job import workers
 
 REAPER = 1
 FORK_SERVER = "python -c import sys; from multiprocessing.forkserver import main; main(3, 4)"
+SPAWNED = "python -c spawn_main(tracker_fd=5, pipe_handle=7) --multiprocessing-fork"
 
 
 class Process(NamedTuple):
@@ -15,6 +17,8 @@ class Process(NamedTuple):
     command: str = "python train.py"
     name: str = "python"
     is_fork: bool = False
+    reads: tuple = ()
+    writes: tuple = ()
 
 
 @pytest.fixture
@@ -28,6 +32,11 @@ def processes(monkeypatch):
     def descendants(pid):
         return [each for each in table if pid in ancestors(each)]
 
+    def pipe_ends(pid, access):
+        process = table.get(pid, Process(0))
+        return dict(enumerate(process.reads if access == stat.S_IRUSR else process.writes, 7))
+
+    monkeypatch.setattr(workers.host, "pipe_ends", pipe_ends)
     monkeypatch.setattr(workers.host, "ancestors", ancestors)
     monkeypatch.setattr(workers.host, "descendants", descendants)
     monkeypatch.setattr(workers.host, "command_line", lambda pid: table[pid].command.split())
@@ -78,6 +87,39 @@ def test_data_loader_and_fork_server_are_spared_until_their_rank_exits(processes
     assert spared.pop_due() == set()
     del processes[rank]
     assert spared.pop_due() == {server, loader, decoder, late_decoder}
+    assert spared.pop_due() == set()
+
+
+@pytest.mark.parametrize(
+    ("worker", "is_starting"),
+    [
+        (Process(2, SPAWNED, reads=("target",)), True),
+        (Process(2, SPAWNED, reads=("own", "target")), False),
+        (Process(2, SPAWNED, is_fork=True, reads=("target",)), False),
+        (Process(3, FORK_SERVER, is_fork=True, reads=("target", "target")), True),
+        (Process(3, FORK_SERVER, is_fork=True, reads=("own", "own", "target")), False),
+    ],
+)
+def test_worker_is_spared_while_it_reads_its_target(processes, worker, is_starting):
+    processes[2] = Process(REAPER, writes=("target",))
+    processes[3] = Process(2, FORK_SERVER)
+    processes[4] = worker
+    assert (4 in select(processes).programs) == is_starting
+
+
+@pytest.mark.parametrize(("name", "due"), [("python", {3, 4}), ("pt_data_worker", set())])
+def test_starting_worker_is_judged_after_it_could_take_its_name(processes, name, due):
+    processes[2] = Process(REAPER, writes=("target",))
+    processes[3] = Process(2, SPAWNED, reads=("target",))
+    processes[4] = Process(3, "ffmpeg")
+    spared = select(processes)
+    assert [spared.pop_due(), spared.pop_due()] == [set(), set()]
+
+    processes[3] = Process(2, SPAWNED)
+    assert spared.pop_due() == set()
+    processes[3] = Process(2, SPAWNED, name)
+    processes[5] = Process(3, SPAWNED, "pt_data_worker", is_fork=True)
+    assert spared.pop_due() == due
     assert spared.pop_due() == set()
 
 

@@ -170,6 +170,44 @@ def data_loader(method):
     os._exit(0)
 
 
+class SlowImport:
+    """Keep the worker that unpickles this in its start until the program has had SIGTERM."""
+
+    def __reduce__(self):
+        return subprocess.check_call, (
+            ["sh", "-c", "touch importing; until [ -e go ]; do sleep .02; done"],
+        )
+
+
+def start_slowly(method, target):
+    handle_sigterm()
+    worker = multiprocessing.get_context(method).Process(target=target)
+    worker.slow_import = SlowImport()
+    worker.start()
+    wait_for_file("importing")
+    wait_for_sigterm()
+    Path("go").touch()
+    return worker
+
+
+def starting_data_loader(method):
+    worker = start_slowly(method, load_data)
+    worker.join(1)
+    save(worker.is_alive())
+    os._exit(0)
+
+
+def starting_worker(method):
+    worker = start_slowly(method, signal.pause)
+    worker.join()
+    save(worker.exitcode)
+
+
+def handled_sigint():
+    signal.signal(signal.SIGINT, lambda *_: Path("handled").touch())
+    single()
+
+
 def web_app(_environment, start_response):
     """Answer a request that is in progress while gunicorn stops."""
     Path("ready").touch()

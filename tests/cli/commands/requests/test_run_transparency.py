@@ -213,6 +213,10 @@ def test_preempted_program_saves_the_same(name, environment, manager, tmp_path):
     ("program", "saved"),
     [
         ("executor forkserver", "progress"),
+        ("starting_data_loader forkserver", "True"),
+        ("starting_worker spawn", -signal.SIGTERM),
+        heavy("starting_data_loader spawn", "True"),
+        heavy("starting_worker forkserver", -signal.SIGTERM),
         heavy("rank forkserver data_loader forkserver", "True"),
         heavy("rank spawn data_loader fork", "True"),
     ],
@@ -239,6 +243,16 @@ def test_preempted_exit_code_applies_after_a_keyboard_interrupt(environment, man
     with started(command, tmp_path, environment) as (runner, *_):
         preempt(manager).release()
         assert runner.wait() == 75
+
+
+def test_preempted_exit_code_applies_after_a_handled_sigint(environment, manager, tmp_path):
+    command = f"env --default-signal=INT {RESUMABLE} {SAVING} handled_sigint"
+    with started(command, tmp_path, environment) as (runner, *_):
+        runner.send_signal(signal.SIGINT)
+        asyncio.run(until((tmp_path / "handled").exists))
+        preempt(manager).release()
+        assert runner.wait() == 75
+    assert (tmp_path / "saved").read_text() == "after 1 signal\n"
 
 
 @pytest.mark.heavy
@@ -451,13 +465,16 @@ class TestGuide:
 
     def test_own_pool_survives_until_the_program_has_saved(self, environment, manager, tmp_path):
         program = find_example(GUIDE, "python", "initializer")
-        program = program.replace("range(-1000, 0))", "range(-1000, 0)); open('ready', 'w')")
+        program = program.replace("range(-100, 0)))", "range(-100, 0))); open('ready', 'w')")
+        # A forked worker would inherit the handler, and survive without the initializer.
+        program = program.replace("Executor(2,", "Executor(2, get_context('forkserver'),")
+        program = f"from multiprocessing import get_context\n{program}"
         (tmp_path / "own_pool.py").write_text(program)
         command = f"sh -c 'exec {environment['RUN']} python own_pool.py >saved'"
         with started(command, tmp_path, environment) as (runner, *_):
             preempt(manager).release()
             assert runner.wait() == 0
-        assert (tmp_path / "saved").read_text() == "saving 500500\n"
+        assert (tmp_path / "saved").read_text() == "saving 5050\n"
 
     def test_launcher_gets_card_numbers(self, bash):
         command = find_example(GUIDE, "bash", "deepspeed")
