@@ -184,6 +184,13 @@ class Recovery(_Options):
 
 
 @dataclass(frozen=True, eq=False, repr=False)
+class Upgrade(_Options):
+    """Whether the cluster may switch to this release's rules, after which it cannot roll back."""
+
+    rules: str = option("raise", choices=("raise", "hold"))
+
+
+@dataclass(frozen=True, eq=False, repr=False)
 class Logging(_Options):
     """Level and format of the logs on stderr."""
 
@@ -241,6 +248,7 @@ SECTIONS: Final[Mapping[str, type]] = {
     "raft": Raft,
     "timeouts": Timeouts,
     "recovery": Recovery,
+    "upgrade": Upgrade,
     "logging": Logging,
     "tls": Tls,
     "http": Http,
@@ -337,6 +345,7 @@ class Config:
     throttling: bool = True
     api_rate_limit: str = ""
     recovery: Recovery = Recovery()
+    upgrade: Upgrade = Upgrade()
     warnings: tuple[str, ...] = field(default=(), compare=False)
 
     def replica(self, replica_id: str) -> Replica:

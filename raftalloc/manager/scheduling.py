@@ -263,7 +263,7 @@ class SchedulingMixin(ManagerBase):
     async def raise_rules(self) -> int:
         """Switch the cluster to the newest rules version. This cannot be undone.
 
-        Data written by an earlier release keeps its rules until then. See docs/guides/upgrade.md.
+        A cluster does this by itself once every replica supports the version. See docs/guides/upgrade.md.
 
         Returns:
             The rules version now in use.

@@ -69,7 +69,7 @@ def extension(
     # After a long outage, the core reports the first missed occurrence on behalf of the rest.
     first_ms = _first_after(event.cron, event.timezone, template.through_ms or next_ms - 1)
     missed = (first_ms,) if first_ms < next_ms else ()
-    schedule = _new_schedule(template, starts, later_max) if state.rules.later_occurrences else ()
+    schedule = _new_schedule(template, starts, later_max)
     return ExtendSeries(
         event.reservation_id, missed + starts, template.index if event.name else 0, schedule
     )

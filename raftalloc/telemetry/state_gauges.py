@@ -20,7 +20,6 @@ from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_period
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttling.throttle import SLOTS
 from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
@@ -233,9 +232,8 @@ def _time_rows(scrape: Scrape) -> Iterator[Row]:
 
 
 def _backup_rows(scrape: Scrape) -> Iterator[Row]:
-    if scrape.state.rules_version >= RULES_3:
-        backup_ms = scrape.state.operations.backup_ms
-        yield (), ((scrape.now_ms - backup_ms) / 1000 if backup_ms else math.inf,)
+    backup_ms = scrape.state.operations.backup_ms
+    yield (), ((scrape.now_ms - backup_ms) / 1000 if backup_ms else math.inf,)
 
 
 def _idempotency_rows(scrape: Scrape) -> Iterator[Row]:

@@ -173,10 +173,12 @@ def raft_messages():
 
 
 def gossip_keys():
-    source = MagicMock(requested_second=0)
+    source = MagicMock(requested_second=0, local=0)
     source.first_index.return_value = source.local_ms.return_value = 0
     message = msgpack.unpackb(
-        Gossip(digests=source, skips=source, clocks=source, version="").build_message()
+        Gossip(
+            digests=source, skips=source, clocks=source, rules=source, version=""
+        ).build_message()
     )
     return {key: type(value).__name__ for key, value in message.items()}
 

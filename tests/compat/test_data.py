@@ -10,7 +10,6 @@ from raftalloc.core.state.root import RULES_VERSION
 from tests.compat.deployment import Deployment
 from tests.compat.recording.data import KEY, KEY_OPTION, KEY_VARIABLE, SETTINGS, finished_usage
 from tests.compat.surface import LATER_RELEASES, differences
-from tools.support.releases import RULES_VERSIONS
 
 FIXTURES = Path(__file__).with_name("fixtures")
 HISTORY = "events history --workflow training"
@@ -38,7 +37,7 @@ def deployment(release, tmp_path, free_ports, monkeypatch):
     return Deployment(tmp_path, free_ports(3), settings=SETTINGS)
 
 
-def assert_complete_and_upgradable(deployment, release, *, is_restored=False):
+def assert_complete_and_upgraded(deployment, release, *, is_restored=False):
     expected = load_expected(release)
     results = {query: deployment.online(query) for query in expected["queries"]}
     if is_restored:
@@ -49,9 +48,8 @@ def assert_complete_and_upgradable(deployment, release, *, is_restored=False):
     assert list(differences(expected["usage"], finished_usage(deployment))) == []
     assert any(each["capacity"] for each in deployment.online("analyze forecast")["kinds"])
     (status,) = deployment.online("status")["replicas"].values()
-    assert status["rules_version"] == RULES_VERSIONS[release]
+    assert status["rules_version"] == RULES_VERSION
 
-    deployment.online(f"admin raise-rules {RULES_VERSION}")
     rejection = deployment.online("submit cpu=6 --agent auditor_3", exit_code=1)
     assert "QUOTA_EXCEEDED" in json.dumps(rejection)
     deployment.online("submit cpu=4 --agent auditor_3")
@@ -66,7 +64,7 @@ def test_encrypted_data_directory_opens(deployment, release, capfd):
     verified = deployment.offline(f"log verify data/n1 {KEY_OPTION}")
     assert list(differences(load_expected(release)["log verify"], verified)) == []
     with deployment.running():
-        assert_complete_and_upgradable(deployment, release)
+        assert_complete_and_upgraded(deployment, release)
         deployment.online("audit verify audit.jsonl --ca ca.pem --live")
     # Recovery falls back to the event log if it cannot read a snapshot, which would hide a format change.
     snapshot = max(FIXTURES.glob(f"{release}/data/n1/events/snapshots/snap-*"))
@@ -81,7 +79,7 @@ def test_encrypted_backup_restores(deployment, release, free_ports):
     result = restored.offline("restore backup.bin -c cluster.toml")
     assert list(differences(load_expected(release)["restore"], result)) == []
     with restored.running():
-        assert_complete_and_upgradable(restored, release, is_restored=True)
+        assert_complete_and_upgraded(restored, release, is_restored=True)
 
 
 REWORDED = {

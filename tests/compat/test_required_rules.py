@@ -6,19 +6,20 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core.codec.entries import decode_entry
+from raftalloc.core.model import required_rules as served
 from raftalloc.core.model.commands import SetQueue
-from raftalloc.core.model.required_rules import (
+from raftalloc.core.model.rules import PREVIOUS_RULES, RULES
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.throttling.throttle import SetRateLimit
+from tests.compat import surface
+from tests.core.support.commands import allocate
+from tools.support.released_rules import (
     ADDED_COMMANDS,
     ADDED_FIELDS,
     RECOVERY_COMMANDS,
     drop_newer_fields,
     required_rules,
 )
-from raftalloc.core.model.rules import RULES
-from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
-from raftalloc.core.model.throttling.throttle import SetRateLimit
-from tests.compat import surface
-from tests.core.support.commands import allocate
 from tools.support.releases import RULES_VERSIONS
 
 SCHEMAS = {
@@ -76,6 +77,7 @@ def test_released_commands_need_no_newer_rules(source, version):
         limit = next(each for each in commands if isinstance(each, SetRateLimit))
         commands.append(replace(limit, spec=replace(limit.spec, nested=True)))
     assert max(map(required_rules, commands)) == last_change
+    assert set(map(served.required_rules, commands)) == {PREVIOUS_RULES}
 
 
 def test_nested_field_raises_the_required_version():

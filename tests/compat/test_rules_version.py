@@ -1,28 +1,32 @@
-"""Existing data keeps its rules version until it is raised. New data starts on the newest."""
+"""Data of any release moves to the newest rules without a command, unless they are held."""
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from raftalloc import ResourceManager
+from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.replicas.ports import free_ports
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.errors import Rejected
 from raftalloc.server.wiring import components
 from tests.compat.deployment import Deployment
 
 FIXTURES = Path(__file__).with_name("fixtures")
 NEW_FEATURES = ("limit set openai requests=600/min", "queue set --cpu-threshold 80")
-RAISE_TO_NEWEST = f"admin raise-rules {RULES_VERSION}"
+HOLD = "RAFTALLOC_UPGRADE_RULES"
 
 
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["data", "backup"])
-def test_released_data_rejects_new_features_until_raised(source, tmp_path, capfd):
+def test_first_release_has_the_previous_rules_while_held_and_then_the_newest(
+    source, tmp_path, monkeypatch
+):
     deployment = Deployment(tmp_path, free_ports(3))
     if source == "data":
         shutil.copytree(FIXTURES / "data", tmp_path / "data")
@@ -36,18 +40,16 @@ def test_released_data_rejects_new_features_until_raised(source, tmp_path, capfd
         )
         return " ".join(result.output.split())
 
-    with deployment.running():
-        for command in NEW_FEATURES:
-            assert "admin raise-rules 2" in cli(command, exit_code=1)
-        assert json.loads(cli("limit list --json"))["limits"] == []
-        assert RAISE_TO_NEWEST in cli("status")
-        assert "raise-rules" in capfd.readouterr().err
-        cli(RAISE_TO_NEWEST)
+    monkeypatch.setenv(HOLD, "hold")
     with deployment.running():
         for command in NEW_FEATURES:
             cli(command)
-        assert RAISE_TO_NEWEST not in cli("status")
-    assert "raise-rules" not in capfd.readouterr().err
+        assert f"stays on rules version {PREVIOUS_RULES} until n1" in cli("status")
+        assert f"{HOLD}=hold" in cli(f"admin raise-rules {RULES_VERSION}", exit_code=1)
+    monkeypatch.delenv(HOLD)
+    with deployment.running():
+        assert f"uses rules version {RULES_VERSION}" in cli(f"admin raise-rules {PREVIOUS_RULES}")
+        assert "stays on rules" not in cli("status")
 
 
 async def rules_version(manager):
@@ -62,26 +64,29 @@ def test_new_data_starts_on_the_newest_rules(run, tmp_path):
     run(scenario())
 
 
-@pytest.mark.parametrize(
-    ("action", "version"),
-    [
-        (lambda manager: manager.raise_rules(), RULES_VERSION),
-        (lambda manager: manager.set_rate_limit("openai", requests="600/min"), 2),
-        (lambda manager: manager.set_queue(cpu_threshold=80), 2),
-    ],
-    ids=["method", "new command", "new field"],
-)
-def test_embedded_data_moves_on_request_or_first_use(action, version, run, tmp_path, monkeypatch):
+@pytest.mark.parametrize("stored", [1, 7, PREVIOUS_RULES])
+def test_embedded_data_has_the_newest_rules_before_its_first_call(
+    stored, run, tmp_path, monkeypatch
+):
     async def scenario():
-        with monkeypatch.context() as patched:
-            patched.setattr(components, "RULES_VERSION", 1)
-            async with ResourceManager(data_dir=tmp_path):
-                pass
+        with monkeypatch.context() as older_release:
+            older_release.setattr(components, "RULES_VERSION", stored)
+            async with ResourceManager(data_dir=tmp_path) as manager:
+                assert await rules_version(manager) == stored
         async with ResourceManager(data_dir=tmp_path) as manager:
-            await manager.set_quota("team", {"cpu": 1})
-            await manager.set_queue(order="priority")
-            assert await rules_version(manager) == 1
-            await action(manager)
-            assert await rules_version(manager) == version
+            assert await rules_version(manager) == RULES_VERSION
+            assert await manager.raise_rules() == RULES_VERSION
 
+    run(scenario())
+
+
+def test_held_replica_creates_data_on_the_previous_rules(run, tmp_path, monkeypatch):
+    async def scenario():
+        async with ResourceManager(data_dir=tmp_path) as manager:
+            assert await manager.raise_rules() == PREVIOUS_RULES
+            newest = admin_pb2.RaiseRulesRequest(version=RULES_VERSION)
+            with pytest.raises(Rejected, match=f"no support for rules version {RULES_VERSION}"):
+                await manager.client.admin.raise_rules(newest)
+
+    monkeypatch.setenv(HOLD, "hold")
     run(scenario())

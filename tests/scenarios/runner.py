@@ -8,7 +8,6 @@ from pathlib import Path
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quantities import Vector, format_quantity
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.query import views
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.harness import Harness
@@ -22,6 +21,7 @@ from tests.scenarios.language import (
     parse_command,
     parse_line,
 )
+from tools.support.released_rules import required_rules
 
 SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
 

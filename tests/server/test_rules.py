@@ -11,10 +11,9 @@ from raftalloc.client.client import Client
 from raftalloc.core.decide import rules_version
 from raftalloc.core.evolve import dispatch
 from raftalloc.core.model.commands import SwitchRules
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state import root
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
-from raftalloc.server.wiring import components
-from raftalloc.service.peers import gossip
 from tests.server.support.cluster import running_cluster
 from tests.service.support.fakes import Replica, entry_of
 from tools.support.memory_store import MemoryStore
@@ -28,12 +27,6 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def starts_on_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start clusters on rules 1, as if an older build had created them."""
-    monkeypatch.setattr(components, "RULES_VERSION", root.GENESIS_RULES)
-
-
-@pytest.fixture
 def supports_only_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the state machine support only rules 1."""
     for module in (root, rules_version, dispatch):
@@ -41,42 +34,41 @@ def supports_only_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_rules_are_raised_only_after_every_replica_reports_support(
-    run: Run, tmp_path: Path, free_ports: Callable[[int], list[int]], starts_on_rules_1: None
+def test_rules_rise_only_after_every_replica_reports_support(
+    run: Run, tmp_path: Path, free_ports: Callable[[int], list[int]]
 ):
     async def scenario() -> None:
-        async with running_cluster(tmp_path, free_ports) as members:
-            leader = await members.leader()
-            addresses = [member.address for member in members.members]
-            async with Client(addresses) as client:
-                status = await client.admin.status()
-                assert (status.rules_version, status.rules_supported) == (1, root.RULES_VERSION)
-                peers = leader.replica._gossip.peers
-                await until(lambda: len(peers) == 2)
-                name = next(iter(peers))
-                reported = peers[name]
-                peers[name] = gossip.PeerVersion(reported.version, 1)
-                with pytest.raises(
-                    Rejected, match=f"no support for rules version 2 reported by {name}"
-                ) as rejected:
-                    await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
+        async with running_cluster(tmp_path, free_ports, '[upgrade]\nrules = "hold"') as cluster:
+            leader = await cluster.leader()
+            upgraded, held = await cluster.followers()
+            held_id = held.replica.replica_id
+            for member in (leader, upgraded):
+                member.replica._gossip.rules.local = root.RULES_VERSION
+            support = leader.replica._gossip.rules
+            await until(lambda: support.members_without(root.RULES_VERSION) == [held_id])
+            async with Client([leader.address]) as client:
+
+                async def raise_rules(version: int) -> int:
+                    request = admin_pb2.RaiseRulesRequest(version=version)
+                    return (await client.admin.raise_rules(request)).rules_version
+
+                with pytest.raises(Rejected, match=f"reported by {held_id}") as rejected:
+                    await raise_rules(root.RULES_VERSION)
                 assert rejected.value.code == "RULES_UNKNOWN"
+                status = await client.admin.status()
+                assert (status.rules_version, status.rules_awaited) == (PREVIOUS_RULES, [held_id])
+
+                held.replica._gossip.rules.local = root.RULES_VERSION
+                engines = [member.replica._engine for member in cluster.members]
+                await until(
+                    lambda: {each.rules_version for each in engines} == {root.RULES_VERSION}
+                )
+                assert not (await client.admin.status()).rules_awaited
+                assert await raise_rules(1) == root.RULES_VERSION
                 with pytest.raises(Rejected, match="no support for rules version 99"):
-                    await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=99))
+                    await raise_rules(99)
                 with pytest.raises(InvalidRequest, match="version"):
-                    await client.admin.raise_rules(admin_pb2.RaiseRulesRequest())
-
-                def all_support() -> bool:
-                    return all(peer.rules == root.RULES_VERSION for peer in peers.values())
-
-                await until(all_support)
-                for _ in range(2):
-                    raised = await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
-                    assert raised.rules_version == 2
-                with pytest.raises(Rejected, match="the cluster uses version 2"):
-                    await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=1))
-            engines = [member.replica._engine for member in members.members]
-            await until(lambda: {engine.state.rules_version for engine in engines} == {2})
+                    await raise_rules(0)
 
     run(scenario(), timeout=60)
 
@@ -84,7 +76,7 @@ def test_rules_are_raised_only_after_every_replica_reports_support(
 @pytest.mark.usefixtures("supports_only_rules_1")
 def test_older_build_stops_at_the_switch_and_advises_an_upgrade(run: Run):
     async def scenario() -> None:
-        replica = await Replica(MemoryStore()).open()
+        replica = await Replica(MemoryStore(), newest_rules=1).open()
         with pytest.raises(ReplicaFailed, match=r"uses rules version 2[^;]*; install the"):
             replica.engine.apply(3, entry_of(SwitchRules(2)))
         await replica.close()

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
-from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.core.work import Runner
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
@@ -31,6 +30,7 @@ from raftalloc.service.leader.waiting_room import WaitingRoom
 from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
 from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.gossip import Gossip
+from raftalloc.service.peers.rules_support import RulesSupport
 from raftalloc.service.peers.skipped_entries import SkipCoordinator
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from tools.simulation.api_ports import SimForwarder, run_probes
@@ -209,6 +209,8 @@ class ReplicaProcess:
         host.network.clocks[replica_id] = host.clock
         host.disk.timers = host.clock
         self.cluster_clock = ClusterClock(host.clock, replica_id)
+        self.rules = RulesSupport(host.clock, replica_id)
+        self.rules.members = lambda: [member.replica_id for member in self.raft.members]
         gate = GuardedGate(WORK_BUDGET, WORK_SECONDS)
         self.engine = gate.engine = Engine(
             store=host.store,
@@ -237,7 +239,7 @@ class ReplicaProcess:
             clock=self.cluster_clock,
             replica_id=replica_id,
             batch_bytes=min(BATCH_BYTES_MAX, plan.entry_bytes_max * 2 // 3),
-            initial_rules=RULES_VERSION,
+            rules=self.rules,
         )
         self.writer = Writer(self.proposer, self.engine)
         self.intake = Intake(gate=gate, clock=host.clock, admission=NarrowAdmission(host.clock))
@@ -254,6 +256,7 @@ class ReplicaProcess:
             proposer=self.proposer,
             clock=host.clock,
             cluster_clock=self.cluster_clock,
+            rules=self.rules,
             replica_id=replica_id,
             needs_tick=lambda now_ms: (
                 self.verifier is not None and self.verifier.is_tick_due(now_ms)
@@ -318,7 +321,9 @@ class ReplicaProcess:
         skips.attach(self.raft)
         clocks = self.cluster_clock.wall_clocks
         clocks.voters = lambda: voter_ids(self.raft.members)
-        self.gossip = Gossip(digests=digests, skips=skips, clocks=clocks, version="simulated")
+        self.gossip = Gossip(
+            digests=digests, skips=skips, clocks=clocks, rules=self.rules, version="simulated"
+        )
         self.raft.on_leader_ready = self.ticker.wake
         await self.raft.start()
         await self.ticker.start()

@@ -33,7 +33,6 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
-from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
 from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6, RULES_8
 from raftalloc.core.model.scheduling import placement_spec as placement
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
@@ -42,6 +41,7 @@ from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
 from tools.statemachine.swarm import DENSE, MIXED, SPARSE, Swarm
+from tools.support.released_rules import drop_newer_fields, required_rules
 
 T = TypeVar("T")
 

@@ -65,7 +65,7 @@ _WORDING: Final = {
     ),
     blockers.UNKNOWN: (
         "requests queued under rules version 1",
-        "run `raftalloc admin raise-rules 2` to record causes",
+        "choose a later period, for which causes are recorded",
     ),
 }
 """The description and suggestion for each type of blocker."""

@@ -100,6 +100,7 @@ class StatusResponse(_message.Message):
     DIVERGENCE_FIELD_NUMBER: _builtins.int
     AGREED_INDEX_FIELD_NUMBER: _builtins.int
     RULES_SUPPORTED_FIELD_NUMBER: _builtins.int
+    RULES_AWAITED_FIELD_NUMBER: _builtins.int
     WITHOUT_SEAT_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     DIFFERING_FIELD_NUMBER: _builtins.int
@@ -174,7 +175,7 @@ class StatusResponse(_message.Message):
     agreed_index: _builtins.int
     """The highest log index at which a majority was observed to have this replica's chain digest."""
     rules_supported: _builtins.int
-    """The highest rules version that this replica supports."""
+    """The highest rules version that this replica supports, or the previous one while it holds the rules."""
     without_seat: _builtins.bool
     """Whether this replica's data directory has not been admitted to the cluster. If so, it does not
     count toward a quorum until ReplaceReplica is called or a new cluster is bootstrapped.
@@ -227,6 +228,12 @@ class StatusResponse(_message.Message):
     """
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
+    @_builtins.property
+    def rules_awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The members that keep the cluster from this replica's newest rules: they run an older release,
+        hold the rules, or have not reported for three seconds.
+        """
+
     @_builtins.property
     def differing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of other replicas that have diverged from the majority."""
@@ -283,6 +290,7 @@ class StatusResponse(_message.Message):
         divergence: _builtins.str = ...,
         agreed_index: _builtins.int = ...,
         rules_supported: _builtins.int = ...,
+        rules_awaited: _abc.Iterable[_builtins.str] | None = ...,
         without_seat: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         differing: _abc.Iterable[_builtins.str] | None = ...,
@@ -312,7 +320,7 @@ class StatusResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "configured_replicas", b"configured_replicas", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "configured_replicas", b"configured_replicas", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_awaited", b"rules_awaited", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -603,7 +611,7 @@ class RecordBackupResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The log index of the record, or zero before rules version 3."""
+    """The log index of the record."""
     def __init__(
         self,
         *,

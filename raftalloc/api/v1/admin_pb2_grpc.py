@@ -132,8 +132,8 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RaiseRules(self, request, context):
-        """Raises the version of the decision rules that the cluster uses. Every replica applies the new
-        rules from this log entry onward. The version cannot be lowered.
+        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
+        raises the version by itself, once every replica supports it. It cannot be lowered.
 
         Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
         """
@@ -160,7 +160,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecordBackup(self, request, context):
-        """Records that a backup is complete, for the metric of its age. Does nothing before rules version 3.
+        """Records that a backup is complete, for the metric of its age.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,8 +45,8 @@ class AdminStub:
     Snapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]
     """Writes a state snapshot on the receiving replica immediately."""
     RaiseRules: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaiseRulesRequest, _admin_pb2.RaiseRulesResponse]
-    """Raises the version of the decision rules that the cluster uses. Every replica applies the new
-    rules from this log entry onward. The version cannot be lowered.
+    """Makes sure that the cluster uses at least a version of the decision rules. The leader also
+    raises the version by itself, once every replica supports it. It cannot be lowered.
 
     Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
     """
@@ -61,7 +61,7 @@ class AdminStub:
     nothing if retention is not suspended.
     """
     RecordBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecordBackupRequest, _admin_pb2.RecordBackupResponse]
-    """Records that a backup is complete, for the metric of its age. Does nothing before rules version 3."""
+    """Records that a backup is complete, for the metric of its age."""
     ListReplicas: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListReplicasRequest, _admin_pb2.ListReplicasResponse]
     """Lists the cluster members and their replication progress, as seen by the leader."""
     AddReplica: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddReplicaRequest, _admin_pb2.AddReplicaResponse]
@@ -92,8 +92,8 @@ class AdminAsyncStub(AdminStub):
     Snapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Writes a state snapshot on the receiving replica immediately."""
     RaiseRules: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaiseRulesRequest, _admin_pb2.RaiseRulesResponse]  # type: ignore[assignment]
-    """Raises the version of the decision rules that the cluster uses. Every replica applies the new
-    rules from this log entry onward. The version cannot be lowered.
+    """Makes sure that the cluster uses at least a version of the decision rules. The leader also
+    raises the version by itself, once every replica supports it. It cannot be lowered.
 
     Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
     """
@@ -108,7 +108,7 @@ class AdminAsyncStub(AdminStub):
     nothing if retention is not suspended.
     """
     RecordBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordBackupRequest, _admin_pb2.RecordBackupResponse]  # type: ignore[assignment]
-    """Records that a backup is complete, for the metric of its age. Does nothing before rules version 3."""
+    """Records that a backup is complete, for the metric of its age."""
     ListReplicas: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListReplicasRequest, _admin_pb2.ListReplicasResponse]  # type: ignore[assignment]
     """Lists the cluster members and their replication progress, as seen by the leader."""
     AddReplica: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddReplicaRequest, _admin_pb2.AddReplicaResponse]  # type: ignore[assignment]
@@ -166,8 +166,8 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RaiseRulesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RaiseRulesResponse, _abc.Awaitable[_admin_pb2.RaiseRulesResponse]]:
-        """Raises the version of the decision rules that the cluster uses. Every replica applies the new
-        rules from this log entry onward. The version cannot be lowered.
+        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
+        raises the version by itself, once every replica supports it. It cannot be lowered.
 
         Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
         """
@@ -200,7 +200,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RecordBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RecordBackupResponse, _abc.Awaitable[_admin_pb2.RecordBackupResponse]]:
-        """Records that a backup is complete, for the metric of its age. Does nothing before rules version 3."""
+        """Records that a backup is complete, for the metric of its age."""
 
     @_abc_1.abstractmethod
     def ListReplicas(

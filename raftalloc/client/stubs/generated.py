@@ -216,8 +216,8 @@ class AdminService(Service):
         *,
         timeout: float | None = None,
     ) -> admin_pb2.RaiseRulesResponse:
-        """Raises the version of the decision rules that the cluster uses. Every replica applies the new
-        rules from this log entry onward. The version cannot be lowered.
+        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
+        raises the version by itself, once every replica supports it. It cannot be lowered.
 
         Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
         """
@@ -268,7 +268,7 @@ class AdminService(Service):
         *,
         timeout: float | None = None,
     ) -> admin_pb2.RecordBackupResponse:
-        """Records that a backup is complete, for the metric of its age. Does nothing before rules version 3."""
+        """Records that a backup is complete, for the metric of its age."""
         return await self._caller.read(
             self._method("RecordBackup"),
             request,

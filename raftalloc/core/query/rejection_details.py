@@ -18,7 +18,6 @@ from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Res
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.resources.sum_kinds import is_sum_kind
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
@@ -152,9 +151,9 @@ def _with_tentative(
     is_single_window = not (command.cron or command.trigger or command.earliest)
     if command.tentative or not is_single_window or rejection.field == "name":
         return rejection
-    tentative = replace(command, tentative=True)
-    if command.start_ms <= state.now_ms or required_rules(tentative) > state.rules_version:
+    if command.start_ms <= state.now_ms:
         return rejection
+    tentative = replace(command, tentative=True)
     planner = build_planner(state, tentative, principal)
     if isinstance(planner, Rejection):
         return rejection

@@ -15,7 +15,6 @@ from raftalloc.core.state.unused_kinds import unused_kinds
 
 NEARLY_FULL_PERCENT: Final = 90
 """Above the size at which quotas are collected early, so a table this full could not shrink."""
-_RAISE_RULES: Final = "run `raftalloc admin raise-rules 4`"
 
 
 class TableSize(NamedTuple):
@@ -29,8 +28,8 @@ class TableSize(NamedTuple):
 
 def table_sizes(state: State) -> list[TableSize]:
     """Return the bounded tables whose entries do not end by themselves."""
-    kinds = len(state.kinds) - len(unused_kinds(state) if state.rules.reused_kinds else ())
-    sizes = [
+    kinds = len(state.kinds) - len(unused_kinds(state))
+    return [
         TableSize("quotas", state.quotas.count(), QUOTAS_MAX, _quota_remedy(state)),
         TableSize("kinds", kinds, KINDS_MAX, "remove unneeded ones from nodes, quotas and prices"),
         TableSize("pools", len(state.pools.by_name), POOLS_MAX, "delete unused pools"),
@@ -44,10 +43,6 @@ def table_sizes(state: State) -> list[TableSize]:
         ),
         _principals(state),
     ]
-    if not state.rules.operator_headroom:
-        revoked = len(state.access.revoked)
-        sizes.append(TableSize("revocations", revoked, access.REVOCATIONS_MAX, _RAISE_RULES))
-    return sizes
 
 
 def nearly_full_tables(state: State) -> list[TableSize]:
@@ -59,19 +54,13 @@ def nearly_full_tables(state: State) -> list[TableSize]:
 def _quota_remedy(state: State) -> str:
     if 2 * state.quotas.implicit_count < state.quotas.count():
         return "delete unused quotas"
-    if not state.rules.collected_quotas:
-        return f"{_RAISE_RULES} to collect unused implicit quotas"
     return "give agents a shared type, or set a quota for the common prefix of their IDs"
 
 
 def _principals(state: State) -> TableSize:
     tables = state.access
     count = len(tables.bindings)
-    if not state.rules.operator_headroom:
-        remedy = (
-            f"{_RAISE_RULES} and `raftalloc auth default-role none`, and unbind former principals"
-        )
-    elif tables.default_role != access.NO_ROLE:
+    if tables.default_role != access.NO_ROLE:
         remedy = "run `raftalloc auth default-role none`, and unbind former principals"
     else:
         count -= tables.count_unbound()  # These make way for new principals.

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.access.authority import Authority
 from raftalloc.core.model.cluster import access
-from raftalloc.core.model.rules import RULES_2
 from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth import redaction
@@ -137,21 +136,10 @@ class Authorizer:
         view = call.view(self._engine.state)
         return redaction.redact_error(view, error) if view else error
 
-    async def check_forwardable(self, call: Call) -> None:
-        """Make the checks that the leader cannot. Call this one outside the gate."""
-        self._check_expiry(call)
-        # Before rules 2, the leader may be of a release that trusts any forwarded principal.
-        if call.principal == ANONYMOUS and await self._engine.gate.run(self._rules) < RULES_2:
-            raise Unauthenticated("tokens need rules version 2; run `raftalloc admin raise-rules`")
-
-    async def _rules(self) -> int:
-        return self._engine.state.rules_version
-
-    def _check_expiry(self, call: Call) -> None:
+    def check_expiry(self, call: Call) -> None:
         """Reject the call if the connection has outlived its certificate."""
         if not call.expires_ms or call.expires_ms > self._clock.wall_ms():
             return
-        # Clients before 0.3 blame the server for any text that contains "certificate has expired".
         if call.is_forwarded:
             raise Unavailable(
                 "the forwarding replica's certificate is expired; try another replica"
@@ -163,7 +151,7 @@ class Authorizer:
 
     def _authenticate(self, tables: Access, call: Call, grace_ms: int) -> bool:
         """Check the credentials, and return whether a token identifies the caller."""
-        self._check_expiry(call)
+        self.check_expiry(call)
         if call.is_forwarded and call.certificates[0] in tables.revoked:
             raise Unavailable(
                 "the forwarding replica's certificate is revoked; try another replica"

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def check_reported(state: State, authority: Authority, node_ids: Iterable[str]) -> tuple[str, ...]:
     """Return the nodes that the caller acquires by reporting them. Raises Forbidden for another's."""
-    if authority.manages_all_nodes or not state.rules.node_owners:
+    if authority.manages_all_nodes:
         return ()
     unowned: dict[str, None] = {}
     for node_id in work.counted(node_ids, 2):
@@ -49,7 +49,7 @@ def acquired_by_registration(
     """
     node_id = command.node_id
     is_own_machine = isinstance(command, MergeNode) and command.source in (PROGRAM, AGENT)
-    if is_own_machine and state.rules.node_owners:
+    if is_own_machine:
         return () if state.access.node_owner(node_id) else (node_id,)
     return check_reported(state, authority, (node_id,))
 

@@ -39,7 +39,7 @@ def confine_change(state: State, authority: Authority, command: QuotaCommand) ->
     confined = replace(command, within=within)
     if problem := review.find_problem(state, review.with_divided_rights(state, confined)):
         raise Forbidden(problem)
-    return confined if state.rules.strict_delegation else command
+    return confined
 
 
 def confine_rate_limit(

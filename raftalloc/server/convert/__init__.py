@@ -9,7 +9,4 @@ A `parse_*` function validates a request without reading the state, and raises I
 the path of the field. Unknown fields are rejected earlier, by `server/unknown_fields.py`. A
 `*_to_proto` or `*_response` function builds a message. Calls to `work.spend` and `work.counted`
 mark where a long conversion may pause, so that it cannot block the event loop.
-
-The `state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
-released.
 """

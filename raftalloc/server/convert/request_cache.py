@@ -16,7 +16,7 @@ built from `_commands`, and only the requests that are missing there are parsed.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
@@ -25,7 +25,6 @@ from raftalloc.core import work
 from raftalloc.core.encoding.blocks import COMMANDS, RecordColumns, records_to_columns
 from raftalloc.core.model import commands
 from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.quotas.references import named_types
 from raftalloc.core.state.root import RULES_VERSION
@@ -147,7 +146,7 @@ class RequestCache:
             reject_unknown_fields(request)
             command = requests.parse_allocate(request, self._default_policy)
             if self._state is not None:
-                command = fit_to_state(self._state, command, request.agent_type, self._within)
+                command = match_agent_type(self._state, command, request.agent_type, self._within)
             if len(data) <= CACHED_REQUEST_BYTES_MAX and self._mark_seen(data):
                 if len(self._commands) >= CACHED_REQUESTS_MAX:
                     self._evict()
@@ -199,18 +198,6 @@ class RequestCache:
         """Evict the older half. Requests still in use are cached again on their next miss."""
         for key in list(self._commands)[: CACHED_REQUESTS_MAX // 2]:
             del self._commands[key]
-
-
-def fit_to_state(
-    state: State, command: commands.Allocate, explicit_type: str, within: Sequence[str]
-) -> commands.Allocate:
-    """Finish a converted request with what only the state knows: its quota and the rules."""
-    command = match_agent_type(state, command, explicit_type, within)
-    if command.renews_wait and state.rules_version < RULES_3:
-        # Older rules have no lease in the queue. Clients ask for one by default, so drop the option
-        # instead of rejecting the request.
-        return replace(command, renews_wait=False)
-    return command
 
 
 def reject_idempotency(request: allocator_pb2.AllocateRequest) -> None:

@@ -58,8 +58,7 @@ def match_quota(
     if parsed.cron:
         cron.check_fires(parsed.cron, parsed.timezone, max(parsed.start_ms - 1, state.now_ms))
     command = match_agent_type(state, parsed, request.agent_type, within)
-    follows_match = within or state.rules.generated_agent_ids
-    if follows_match and command.shared_with and not request.shared_with:
+    if command.shared_with and not request.shared_with:
         return replace(command, shared_with=(command.agent_type,))
     return command
 

@@ -539,10 +539,7 @@ def allocate_response(
         index=outcome.index or result.index, replayed=outcome.replayed
     )
     if outcome.rejection is not None and outcome.status == records.REJECTED:
-        # With the rule `waiting_draws`, a request that names a reservation can wait for it.
-        # Without it, the rejection must not suggest waiting.
-        may_wait = state.rules.waiting_draws or not envelope.command.reservation_id
-        response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=may_wait))
+        response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=True))
         return response
     pending = pending or views.pending_request(state, outcome.subject)
     if outcome.status == records.QUEUED:

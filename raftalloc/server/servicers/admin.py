@@ -12,7 +12,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.cluster.recovery import ResumeScheduling
 from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
-from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.required_rules import RULES_REMEDY
 from raftalloc.core.query.table_sizes import nearly_full_tables
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
@@ -145,7 +145,7 @@ class AdminServicer(ReplicasServicer):
             divergence="" if digests.divergence is None else str(digests.divergence),
             agreed_index=digests.agreed_index,
             differing=sorted(digests.diverged_peers),
-            rules_supported=RULES_VERSION,
+            rules_supported=self._gossip.rules.local,
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
             encryption_key_id=self._key_id,
@@ -175,6 +175,8 @@ class AdminServicer(ReplicasServicer):
             history_from_ms=history.from_ms,
             history_shortened=history.is_shortened_by_size,
         )
+        if state.rules_version < RULES_VERSION:
+            response.rules_awaited.extend(self._gossip.rules.members_without(RULES_VERSION))
         response.forwarding_problem = self._forwarding.lasting_problem
         if (credentials := self._credentials) is not None:
             expiry_s = credentials.expiry_including(self._forwarding.certificate)
@@ -261,24 +263,21 @@ class AdminServicer(ReplicasServicer):
     async def RaiseRules(
         self, request: admin_pb2.RaiseRulesRequest, call: Call
     ) -> admin_pb2.RaiseRulesResponse:
-        """Switch to a newer rules version if every member supports it. Idempotent."""
+        """Make sure that the cluster uses at least a rules version. Idempotent."""
         version = request.version
         if version < 1:
             raise InvalidRequest("version", f"{version} is out of range", "use version 1 or higher")
-        local_id = self._leadership.replica_id
-        members = (member.replica_id for member in self._consensus.members)
-        others = (name for name in members if name != local_id)
-        unsupported = self._gossip.members_without_rules(version, others)
-        if version > RULES_VERSION:
-            unsupported.insert(0, local_id)
-        if unsupported:
+        await self._writer.catch_up()
+        is_newer = version > self._engine.state.rules_version
+        if is_newer and (unsupported := self._gossip.rules.members_without(version)):
             raise Rejected(
                 rejections.RULES_UNKNOWN,
                 f"no support for rules version {version} reported by {', '.join(unsupported)}",
                 field="version",
-                remedy="upgrade every replica and make sure that all are running",
+                remedy=RULES_REMEDY,
             )
-        outcome = await self._writer.execute(SwitchRules(version), types_pb2.Idempotency(), call)
+        command = SwitchRules(version) if is_newer else Tick()
+        outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
         return admin_pb2.RaiseRulesResponse(
             rules_version=self._engine.state.rules_version, index=outcome.index
         )
@@ -290,7 +289,6 @@ class AdminServicer(ReplicasServicer):
         # Bring the state and its clock up to date: a new leader may not have applied the pause yet.
         outcome = await self._writer.execute(Tick(), types_pb2.Idempotency(), call)
         if not self._engine.state.recovery.paused_index:
-            # Write no command that a replica of an older version could not decode.
             return admin_pb2.ResumeSchedulingResponse(index=outcome.index)
         self._check_resumable()
         outcome = await self._writer.execute(ResumeScheduling(), types_pb2.Idempotency(), call)
@@ -310,8 +308,6 @@ class AdminServicer(ReplicasServicer):
     ) -> admin_pb2.RecordBackupResponse:
         index = validation.optional_id("backup_index", request.backup_index)
         command = RecordBackup(index) if index else Tick()
-        if self._engine.rules_version < RULES_3:
-            return admin_pb2.RecordBackupResponse()
         outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
         return admin_pb2.RecordBackupResponse(index=outcome.index)
 

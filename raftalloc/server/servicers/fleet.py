@@ -15,17 +15,15 @@ from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.core import work
 from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
-from raftalloc.core.decide.nodes import check_allocated_cards
 from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.cluster.access import ClaimNodes
 from raftalloc.core.model.events import NodeRegistered
 from raftalloc.core.model.fleet import node_layers
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
+from raftalloc.core.model.fleet.offers import offered_kinds
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.required_rules import offered_kinds, required_rules
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
-from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import (
     Forbidden,
@@ -162,7 +160,7 @@ class FleetServicer:
         await self._claim(
             acquired_by_registration(self._engine.state, call.authority, command), call
         )
-        if self._api_rate_limit and self._engine.state.rules_version >= RULES_2:
+        if self._api_rate_limit:
             await self._add_rate_limits(request, call)
         node = views.node(self._engine.state, command.node_id)
         notes = [
@@ -199,12 +197,7 @@ class FleetServicer:
         idempotency: types_pb2.Idempotency,
         call: Call,
     ) -> Outcome:
-        """Submit the command. If the rules cannot record a merge, submit its result instead."""
-        is_recordable = (
-            isinstance(command, commands.RegisterNode)
-            or command.unset
-            or await self._writer.has_rules(required_rules(command))
-        )
+        """Submit the command, unless it would offer a GPU that another node offers."""
         state = self._engine.state
         call.authority.check(state, command)
         node = (
@@ -212,16 +205,8 @@ class FleetServicer:
             if isinstance(command, commands.MergeNode)
             else node_layers.from_plain_command(command)
         )
-        if isinstance(node, Rejection):
-            if not is_recordable:
-                raise rejection_to_error(node)
-            return await self._writer.execute(command, idempotency, call)
-        # Unlike the rule, this check misses a grant that is proposed but not yet applied.
-        if not state.rules.stable_cards and (rejection := check_allocated_cards(state, node)):
-            raise rejection_to_error(rejection)
-        duplicates.check_cards_offered_once(state.fleet, node)
-        if not is_recordable:
-            command = node_layers.to_plain_command(node)
+        if not isinstance(node, Rejection):
+            duplicates.check_cards_offered_once(state.fleet, node)
         return await self._writer.execute(command, idempotency, call)
 
     async def _claim(self, node_ids: tuple[str, ...], call: Call) -> None:

@@ -11,7 +11,6 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import MEDIUM, PRIORITIES
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttling.throttle import (
     BILLING,
     POLL_MS,
@@ -126,7 +125,7 @@ class ThrottleReads:
         if caller.agent_type != DEFAULT or message.agent_type or caller.agent_id:
             return caller
         state = self._engine.state
-        needs_quota = state.rules.unknown_callers_refused and state.quotas.rejects_unknown()
+        needs_quota = state.quotas.rejects_unknown()
         has_quota = caller.allocation_id or call.scope.confined_to
         return replace(caller, agent_type="") if needs_quota and not has_quota else caller
 
@@ -190,7 +189,7 @@ class ThrottleServicer(ThrottleReads):
         return pb.ResumeProviderResponse(index=outcome.index)
 
     def Draw(self, request: pb.DrawRequest, call: Call) -> Steps[pb.DrawResponse]:
-        command = self._fit_rules(requests.parse_draw(request))
+        command = requests.parse_draw(request)
         command = replace(command, caller=self._match_payer(command.caller, request.caller, call))
         state = self._engine.state
         if call.is_token_expired:
@@ -245,7 +244,7 @@ class ThrottleServicer(ThrottleReads):
 
         If the caller disconnects, its place in the queue lapses.
         """
-        command = self._fit_rules(requests.parse_acquire(request, self._rng.token(12).hex()))
+        command = requests.parse_acquire(request, self._rng.token(12).hex())
         command = replace(command, caller=self._match_payer(command.caller, request.caller, call))
         throttled, index = await self._attempt_until_done(command, request.wait_ms / 1000, call)
         state = self._engine.state
@@ -266,7 +265,6 @@ class ThrottleServicer(ThrottleReads):
             command = replace(
                 command, caller=Caller(command.name, "", call.scope.quotas[0], MEDIUM)
             )
-        command = self._fit_rules(command)
         async with self._token_requests.hold():
             outcome = await self._writer.execute(command, _NO_KEY, call)
         return pb.SettleResponse(settled=bool(outcome.count), index=outcome.index)
@@ -322,9 +320,6 @@ class ThrottleServicer(ThrottleReads):
         delay = min(max(throttled.retry_after_ms, _POLL_MS_MIN), POLL_MS) / 1000
         await self._clock.sleep(min(delay, left))
         return delay >= left
-
-    def _fit_rules(self, command: requests.CallCommand) -> requests.CallCommand:
-        return command if self._engine.rules_version >= RULES_3 else requests.downgrade(command)
 
     def _reject_under_concurrency_limit(self, caller: Caller, call: Call) -> None:
         state = self._engine.state

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,20 +10,15 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
-from raftalloc.core.decide.costs import check_digest
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
-from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.commands import (
     CommandEnvelope,
     DelegateBudget,
-    SwitchRules,
-    Terminate,
     Tick,
 )
 from raftalloc.core.model.records import REJECTED
-from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.rules import RULES_4, RULES_6
+from raftalloc.core.model.required_rules import RULES_REMEDY, required_rules
 from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.core.model.throttling.throttle import SetRateLimit
 from raftalloc.core.query.allocation_columns import Grants
@@ -80,7 +74,6 @@ class Writer:
         self._space_refusal = space_refusal
         self._proposer = proposer
         self._engine = engine
-        self._setting_prices = asyncio.Lock()
         self.is_embedded = embedded
 
     def add_handlers(self, servicer: object, service: str) -> None:
@@ -111,26 +104,10 @@ class Writer:
             )
         elif isinstance(command, DelegateBudget):
             check_delegation(self._engine.state, call.authority, command)
-        if isinstance(command, SetPrices) and not await self.has_rules(RULES_6):
-            outcome = await self._set_prices_in_turn(command, request.idempotency, call)
-        else:
-            outcome = await self.execute(command, request.idempotency, call)
+        outcome = await self.execute(command, request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)
         return rpc.to_response(request, outcome, self._engine.state)
-
-    async def _set_prices_in_turn(
-        self, command: SetPrices, idempotency: types_pb2.Idempotency, call: Call
-    ) -> Outcome:
-        """Check the digest in the leader, one change at a time, because older rules cannot log it."""
-        logged = replace(command, digest="")
-        async with self._setting_prices:
-            await self.catch_up()
-            self.check(call, logged)
-            conflict = check_digest(self._engine.state, command)
-            if conflict and not self._is_retry(self.build_envelope(logged, idempotency, call)):
-                raise rejection_to_error(conflict)
-            return await self.execute(logged, idempotency, call)
 
     def build_envelope(
         self, command: Command, idempotency: types_pb2.Idempotency, call: Call
@@ -207,13 +184,8 @@ class Writer:
             for each in envelopes:
                 self.check(call, each.command)
             if state.rules_version < RULES_VERSION:
-                commands = [each.command for each in envelopes]
-                if state.recovery.paused_index:
-                    # Every replica is upgraded, and the operator needs this to remove the cause.
-                    commands = [each for each in commands if not isinstance(each, Terminate)]
-                await self.require_rules(max(map(required_rules, commands), default=0))
-        if not self._engine.state.rules.acknowledged_outcomes:
-            envelopes = _without_acknowledgements(envelopes)
+                needed = max((required_rules(each.command) for each in envelopes), default=0)
+                await self.require_rules(needed)
         if call.refusal is not None:
             result = self._replay(envelopes, call.refusal)
         else:
@@ -238,8 +210,6 @@ class Writer:
         current = self._engine.state.rules_version
         if current < RULES_VERSION and (version := required_rules(envelope.command)) > current:
             yield partial(self.require_rules, version)
-        if not self._engine.state.rules.acknowledged_outcomes:
-            envelopes = _without_acknowledgements(envelopes)
         if call.refusal is not None:
             result = self._replay(envelopes, call.refusal)
         else:
@@ -263,9 +233,7 @@ class Writer:
 
     def _set_trailers(self, call: Call, result: ProposalResult) -> None:
         call.trailing[INDEX] = str(result.index)
-        if (rules_version := self._engine.state.rules_version) >= RULES_4:
-            # Every replica now accepts acknowledgements and `CloseSession`, so clients may send them.
-            call.trailing[RULES] = str(rules_version)
+        call.trailing[RULES] = str(self._engine.state.rules_version)
 
     def _check_space(self, envelopes: Sequence[CommandEnvelope]) -> None:
         """Raise Overloaded for new work while disk space is low."""
@@ -291,7 +259,7 @@ class Writer:
         state = self._engine.state
         call.authority.check(state, command)
         # A new leader may not have applied a registration yet. The state machine then decides.
-        if self._proposer.is_active_leader or state.rules_version < RULES_4:
+        if self._proposer.is_active_leader:
             check_kinds(state, command)
 
     async def catch_up(self) -> None:
@@ -299,27 +267,16 @@ class Writer:
         if not self._proposer.is_active_leader:
             await self._proposer.submit([CommandEnvelope(Tick())])
 
-    async def has_rules(self, version: int) -> bool:
-        """Return whether the cluster uses rules `version` or later."""
+    async def require_rules(self, version: int) -> None:
+        """Raise Rejected unless the cluster uses rules `version` or later."""
         if version > self._engine.state.rules_version:
             await self.catch_up()
-        return version <= self._engine.state.rules_version
-
-    async def require_rules(self, version: int) -> None:
-        """Raise Rejected unless the cluster uses rules `version` or later.
-
-        An embedded replica has no peers to wait for, so it switches instead.
-        """
-        if await self.has_rules(version):
-            return
-        current = self._engine.state.rules_version
-        if not self.is_embedded:
+        if version > (current := self._engine.state.rules_version):
             raise Rejected(
                 rejections.RULES_UNKNOWN,
                 f"this feature requires rules version {version}, but the cluster uses version {current}",
-                remedy=f"upgrade every replica, then run `raftalloc admin raise-rules {version}`",
+                remedy=RULES_REMEDY,
             )
-        await self._proposer.submit([CommandEnvelope(SwitchRules(version))])
 
     async def execute(
         self, command: Command, idempotency: types_pb2.Idempotency, call: Call
@@ -343,17 +300,3 @@ def _shed_time(call: Call) -> float | None:
     if call.timeout_seconds is None:
         return None
     return call.started_at + PROPOSE_SHARE * call.timeout_seconds
-
-
-def _without_acknowledgements(envelopes: Sequence[CommandEnvelope]) -> Sequence[CommandEnvelope]:
-    """Drop the acknowledgements, which replicas before 0.4.0 cannot decode."""
-    if isinstance(envelopes, CommandColumns):
-        streams = dict(envelopes.origins.streams)
-        streams.pop("acknowledged", None)
-        return CommandColumns(envelopes.commands, replace(envelopes.origins, streams=streams))
-    return [
-        replace(envelope, origin=replace(envelope.origin, acknowledged=0))
-        if envelope.origin.acknowledged
-        else envelope
-        for envelope in envelopes
-    ]

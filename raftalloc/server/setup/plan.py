@@ -27,8 +27,9 @@ from raftalloc.config import Config
 from raftalloc.config.document import flatten
 from raftalloc.core.model.cluster.access import MANAGE_ACCESS, MANAGE_QUOTAS
 from raftalloc.core.model.commands import Command
+from raftalloc.core.model.fleet.offers import offered_kinds
 from raftalloc.core.model.rejections import RULES_UNKNOWN
-from raftalloc.core.model.required_rules import offered_kinds, required_rules
+from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import Forbidden, Rejected
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step

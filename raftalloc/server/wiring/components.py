@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.rules import RULES_4
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import RaftallocError
 from raftalloc.raft.config import Timing
@@ -53,6 +53,7 @@ from raftalloc.service.leader.ticker import Ticker
 from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
 from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.gossip import Gossip
+from raftalloc.service.peers.rules_support import RulesSupport
 from raftalloc.service.peers.skipped_entries import SkipCoordinator
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from raftalloc.service.reads.estimates import LiveEstimator
@@ -146,11 +147,9 @@ class Components:
         if lag := self.describe_lag():
             return lag
         peers = self.consensus.peer_ids
-        # Earlier releases do not send past states.
-        has_source = len(self.gossip.members_without_rules(RULES_4, peers)) < len(peers)
         is_copying = (
             self.engine.gaps.next_to_repair is not None
-            or (self.history.lacks_past_states and has_source)
+            or self.history.lacks_past_states
             or self.rollups.is_copying
         )
         return "copying the history from the other replicas" if is_copying and peers else ""
@@ -206,11 +205,14 @@ class ComponentBuilder(BuildContext):
         engine.on_durable = consensus.compact
         gossip.digests.voters = lambda: voter_ids(consensus.members) - {self.replica_id}
         cluster_clock.wall_clocks.voters = lambda: voter_ids(consensus.members)
+        gossip.rules.members = lambda: [member.replica_id for member in consensus.members]
         event_repair = EventRepair(engine=engine, peers=consensus, clock=self.ports.clock)
         self.exit_stack.push_async_callback(event_repair.close)
         rollups = self._build_rollups(directory, engine, retention, consensus)
-        proposer = self._build_proposer(engine, consensus, cluster_clock)
-        ticker = self._build_ticker(engine, consensus, proposer, cluster_clock, verifier)
+        proposer = self._build_proposer(engine, consensus, cluster_clock, gossip.rules)
+        ticker = self._build_ticker(
+            engine, consensus, proposer, cluster_clock, gossip.rules, verifier
+        )
         watches = self._build_watches(engine, consensus)
         for close in (ticker.close, proposer.close, consensus.stop, watches.close):
             quarantine.add_cleanup(close)
@@ -360,8 +362,14 @@ class ComponentBuilder(BuildContext):
             cluster_size=skips.cluster_size,
             on_diverged=quarantine.enter,
         )
+        newest_rules = PREVIOUS_RULES if self.config.upgrade.rules == "hold" else RULES_VERSION
+        rules = RulesSupport(self.ports.clock, self.replica_id, newest_rules)
         return Gossip(
-            digests=digests, skips=skips, clocks=cluster_clock.wall_clocks, version=self.version
+            digests=digests,
+            skips=skips,
+            clocks=cluster_clock.wall_clocks,
+            rules=rules,
+            version=self.version,
         )
 
     def _build_consensus(
@@ -412,7 +420,11 @@ class ComponentBuilder(BuildContext):
         return consensus
 
     def _build_proposer(
-        self, engine: Engine, consensus: InstrumentedReplica, cluster_clock: ClusterClock
+        self,
+        engine: Engine,
+        consensus: InstrumentedReplica,
+        cluster_clock: ClusterClock,
+        rules: RulesSupport,
     ) -> Proposer:
         limits = self.config.limits
         build: Callable[..., Proposer] = (
@@ -428,7 +440,7 @@ class ComponentBuilder(BuildContext):
             queue_commands=limits.queue_commands,
             on_shed=self.metrics.record_shed,
             initial=initial_commands(self.config),
-            initial_rules=RULES_VERSION,
+            rules=rules,
             pacer=IdPacer(self.ports.clock),
             embedded=not self.config.replicas,
             bulk_turns=BulkTurns(self.ports.clock),
@@ -442,6 +454,7 @@ class ComponentBuilder(BuildContext):
         consensus: InstrumentedReplica,
         proposer: Proposer,
         cluster_clock: ClusterClock,
+        rules: RulesSupport,
         verifier: SnapshotVerifier,
     ) -> Ticker:
         ticker = Ticker(
@@ -450,6 +463,7 @@ class ComponentBuilder(BuildContext):
             proposer=proposer,
             clock=self.ports.clock,
             cluster_clock=cluster_clock,
+            rules=rules,
             replica_id=self.replica_id,
             heartbeat_timeout_ms=self.config.fleet.heartbeat_timeout_ms,
             needs_tick=verifier.is_tick_due,

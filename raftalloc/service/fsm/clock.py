@@ -19,7 +19,6 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.model.cluster.operations import PLAUSIBLE_STEP_MS
 from raftalloc.service.fsm.outage_meter import OutageMeter
 from raftalloc.service.fsm.wall_clocks import WallClocks
 
@@ -57,7 +56,7 @@ class ClusterClock:
     @property
     def can_lead(self) -> bool:
         """Whether the time is known. A cold start waits for the wall clocks of a majority."""
-        return not self.is_cold or self.wall_clocks.has_heard_majority()
+        return not self.is_cold or self.wall_clocks.agreement() is not None
 
     def synchronize(self, at_ms: int) -> None:
         """Synchronize with the time in a leader heartbeat."""
@@ -75,7 +74,9 @@ class ClusterClock:
         last_ms = max(applied_ms, self._last_heartbeat_ms)
         now_ms = self._estimate_ms()
         if self.is_cold:
-            now_ms = self._starting_ms(last_ms)
+            # A report may have expired since `can_lead`. The leader then corrects the time later.
+            agreed = self.wall_clocks.agreement()
+            now_ms = agreed.earliest_ms if agreed else last_ms
             self._grace_ms = GRACE_MS
         now_ms = max(now_ms, last_ms)
         self._set_base(now_ms)
@@ -150,13 +151,6 @@ class ClusterClock:
         """
         is_compensated = self.outages.is_serving and not self.outages.may_need_extension
         return self.now_ms() if term == self._confirmed_term and is_compensated else 0
-
-    def _starting_ms(self, last_ms: int) -> int:
-        if agreed := self.wall_clocks.agreement():
-            return agreed.earliest_ms
-        # The peers run an older release, so nothing confirms this replica's clock.
-        wall_ms = self.wall_clocks.local_ms()
-        return min(wall_ms, last_ms + PLAUSIBLE_STEP_MS) if last_ms else wall_ms
 
     def _set_base(self, at_ms: int) -> None:
         self._base_ms, self._base_monotonic, self._slew_ms = at_ms, self._clock.monotonic(), 0

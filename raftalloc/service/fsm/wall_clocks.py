@@ -39,28 +39,19 @@ class WallClocks:
         return self._clock.wall_ms()
 
     def record(self, replica_id: str, wall_ms: int) -> None:
-        """Record a peer's time, or 0 if it runs a release that reports none."""
         self._reports[replica_id] = wall_ms, self._clock.monotonic()
 
     def agreement(self) -> Agreement | None:
         """Return the majority's time, or None if too few clocks are known."""
-        readings, quorum = self._read()
-        times = sorted(filter(None, readings))
-        return Agreement(times[-quorum], times[quorum - 1]) if len(times) >= quorum else None
-
-    def has_heard_majority(self) -> bool:
-        """Return whether a majority has reported, counting peers of older releases."""
-        readings, quorum = self._read()
-        return len(readings) >= quorum
-
-    def _read(self) -> tuple[list[int], int]:
         voters = self.voters()
         now = self._clock.monotonic()
-        readings = [
-            wall_ms and wall_ms + int((now - received) * 1000)
+        times = [
+            wall_ms + int((now - received) * 1000)
             for replica_id, (wall_ms, received) in self._reports.items()
             if replica_id in voters and now - received <= REPORT_SECONDS_MAX
         ]
         if self._replica_id in voters:
-            readings.append(self.local_ms())
-        return readings, len(voters) // 2 + 1
+            times.append(self.local_ms())
+        times.sort()
+        quorum = len(voters) // 2 + 1
+        return Agreement(times[-quorum], times[quorum - 1]) if len(times) >= quorum else None

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.core.codec import entries
 from raftalloc.core.model.cluster.audit import CLUSTER, SYSTEM_PRINCIPAL, RecordCall
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Origin
-from raftalloc.core.model.rules import RULES_2
 from raftalloc.errors import RaftallocError
 from raftalloc.telemetry.logs import get_logger
 
@@ -112,10 +111,9 @@ class CallLog:
 
         The action may be the one that restores the quorum, so the wait for a commit is limited.
         """
-        if self._engine.rules_version >= RULES_2:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ATTEMPT_SECONDS):
-                    await self._proposer.submit([CommandEnvelope(call, Origin(principal))])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ATTEMPT_SECONDS):
+                await self._proposer.submit([CommandEnvelope(call, Origin(principal))])
 
     async def close(self) -> None:
         """Stop, after one last attempt to report the waiting calls. Idempotent."""
@@ -137,7 +135,7 @@ class CallLog:
 
     async def _report_all(self) -> None:
         while self._tally:
-            if self._can_report:
+            if self._peers.leader_id:
                 try:
                     await self._report(self._rng.token(8), self._tally.take())
                 except Exception as error:  # noqa: BLE001 - later calls must still be recorded
@@ -153,13 +151,9 @@ class CallLog:
                 return
             await self._clock.sleep(REPORT_SECONDS)
 
-    @property
-    def _can_report(self) -> bool:
-        return self._engine.rules_version >= RULES_2 and bool(self._peers.leader_id)
-
     async def _deliver(self, report_id: bytes, envelopes: Sequence[CommandEnvelope]) -> bool:
         """Make one attempt, and return whether the report is known to be in the log."""
-        if not self._can_report:
+        if not self._peers.leader_id:
             return False
         try:
             async with asyncio.timeout(ATTEMPT_SECONDS):
@@ -185,7 +179,7 @@ class CallLog:
             self._awaited[1].set()
 
     def _on_report(self, replica_id: str, message: dict[str, Any]) -> None:
-        if not self._is_closed and replica_id not in self._relays and self._can_report:
+        if not self._is_closed and replica_id not in self._relays and self._peers.leader_id:
             task = asyncio.create_task(self._relay(replica_id, message), name="call-log-relay")
             self._relays[replica_id] = task
             task.add_done_callback(lambda _: self._relays.pop(replica_id))

@@ -37,9 +37,7 @@ from raftalloc.core.model.events import (
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
-    RulesSwitched,
 )
-from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION, exceeded_thresholds
 
@@ -68,13 +66,11 @@ class HeartbeatTracker:
         self._last_seen: dict[str, float] = {}
         self._states: dict[str, int] = {}
         self._lost_while_cordoned: set[str] = set()
-        self._rules_version = 0
 
     def reset(self, state: State, now: float) -> None:
         """Restart every node's timeout when this replica becomes leader."""
         self._last_seen.clear()
         self._states.clear()
-        self._rules_version = state.rules_version
         fleet = state.fleet
         self._lost_while_cordoned = {
             fleet.ids[row] for row in fleet.lost_ms if fleet.states[row] != LOST
@@ -88,7 +84,7 @@ class HeartbeatTracker:
     def apply_events(self, events: Iterable[EventRecord], now: float) -> None:
         """Track the node registrations, removals and state changes in an entry."""
         for event in filter_by_type(
-            events, NodeRegistered, NodeRemoved, NodeStateChanged, NodeContactChanged, RulesSwitched
+            events, NodeRegistered, NodeRemoved, NodeStateChanged, NodeContactChanged
         ):
             match event:
                 case NodeRegistered():
@@ -105,8 +101,6 @@ class HeartbeatTracker:
                     self._lost_while_cordoned.add(event.node_id)
                 case NodeContactChanged():
                     self._lost_while_cordoned.discard(event.node_id)
-                case RulesSwitched():
-                    self._rules_version = event.version
                 case _:
                     continue
 
@@ -124,9 +118,7 @@ class HeartbeatTracker:
         return [
             node_id
             for node_id, last_seen in self._last_seen.items()
-            if now - last_seen > timeout
-            and not self._is_lost(node_id)
-            and (self._states[node_id] == READY or self._rules_version >= RULES_2)
+            if now - last_seen > timeout and not self._is_lost(node_id)
         ]
 
     def returned_nodes(self, now: float, timeout: float) -> list[str]:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.leader.proposer import Proposer
+    from raftalloc.service.peers.rules_support import RulesSupport
 
 logger = get_logger(__name__)
 
@@ -43,7 +44,7 @@ _NO_REPORTS: Final[Mapping[str, Mapping[str, int]]] = {}
 
 
 class Ticker:
-    """Proposes `TakeLead` each term, then ticks, occurrences, liveness changes and load reports."""
+    """Proposes `TakeLead` each term, then ticks, newer rules, occurrences, liveness changes and load reports."""
 
     def __init__(
         self,
@@ -53,6 +54,7 @@ class Ticker:
         proposer: Proposer,
         clock: Clock,
         cluster_clock: ClusterClock,
+        rules: RulesSupport,
         replica_id: str,
         heartbeat_timeout_ms: int = 10_000,
         needs_tick: Callable[[int], bool] = lambda _now_ms: False,
@@ -64,6 +66,7 @@ class Ticker:
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._outages = cluster_clock.outages
+        self._rules = rules
         self._replica_id = replica_id
         self._timeout = heartbeat_timeout_ms / 1000
         self._needs_tick = needs_tick
@@ -210,6 +213,7 @@ class Ticker:
         """Propose the commands that are due. After a failure they become due again."""
         commands = [
             *self._due_ticks(),
+            *self._rules.due_switches(self._engine.state),
             *self._scan_fleet(),
             *self._scan_series(),
             *self._reports.pop_due(self._engine.state, self._clock.monotonic()),

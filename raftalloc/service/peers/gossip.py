@@ -4,11 +4,11 @@ A message is a msgpack map. Unknown keys are ignored for compatibility between v
 messages are dropped, since no single message is essential.
 
     v   software version
-    r   highest supported rules version
+    r   highest supported rules version (`rules_support.py`)
     c   state format fingerprint; content digests are comparable only if it matches
     d   [[index, kind, digest], ...]: latest checkpoints (`divergence.py`)
     s   [[index, reason], ...]: skipped entries (`skipped_entries.py`)
-    p   a `PauseReport`. Pause marks are not in `s`, where an older version would adopt them.
+    p   a `PauseReport`.
     f   first index in the Raft log
     k   cluster second of a requested content checkpoint, or 0
     w   wall clock, in ms since the epoch (`wall_clocks.py`)
@@ -17,37 +17,29 @@ messages are dropped, since no single message is essential.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
 from raftalloc.core.codec import entries
-from raftalloc.core.state.root import RULES_VERSION, State
+from raftalloc.core.state.root import State
 from raftalloc.service.peers.divergence import CHAIN, CONTENT, DIGEST_BYTES
 from raftalloc.service.peers.skipped_entries import PauseReport
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from raftalloc.service.fsm.wall_clocks import WallClocks
     from raftalloc.service.peers.divergence import DivergenceDetector
+    from raftalloc.service.peers.rules_support import RulesSupport
     from raftalloc.service.peers.skipped_entries import SkipCoordinator
 
 logger = get_logger(__name__)
 
 GOSSIP_BYTES_MAX: Final = 16 << 10
 CHECKPOINTS_MAX: Final = 64
-
-
-@dataclass(frozen=True, slots=True)
-class PeerVersion:
-    """The software and rules versions that a peer last reported."""
-
-    version: str
-    rules: int
 
 
 class Gossip:
@@ -59,24 +51,18 @@ class Gossip:
         digests: DivergenceDetector,
         skips: SkipCoordinator,
         clocks: WallClocks,
+        rules: RulesSupport,
         version: str,
     ) -> None:
-        self.peers: dict[str, PeerVersion] = {}
-        """Versions by replica id, for peers that have reported since this process started."""
         self.peers_low_on_space: set[str] = set()
         """The peers whose last message reported low disk space."""
         self.is_low_on_space: Callable[[], bool] = lambda: False
         self.digests = digests
         self.skips = skips
+        self.rules = rules
         self._version = version
         self._clocks = clocks
         self._state_format = state_format_fingerprint()
-
-    def members_without_rules(self, version: int, members: Iterable[str]) -> list[str]:
-        """Return the members that have not reported support for a rules version."""
-        return sorted(
-            name for name in members if name not in self.peers or self.peers[name].rules < version
-        )
 
     def build_message(self) -> bytes:
         """Run periodic checks and build the message to broadcast. Called once a second."""
@@ -85,7 +71,7 @@ class Gossip:
         return _pack(
             {
                 "v": self._version,
-                "r": RULES_VERSION,
+                "r": self.rules.local,
                 "c": self._state_format,
                 "d": [list(row) for row in self.digests.recent_digests()],
                 "s": [list(row) for row in self.skips.local_marks().items()],
@@ -101,18 +87,20 @@ class Gossip:
         """Process a peer's message."""
         try:
             payload = _unpack(data)
-            self.peers[replica_id] = PeerVersion(str(payload["v"]), int(payload["r"]))
+            self.rules.record(replica_id, int(payload["r"]))
             checkpoints = _parse_checkpoints(payload["d"])
-            skips = {int(index): str(reason) for index, reason in payload.get("s", [])}
-            report = _parse_pause_report(payload["p"]) if "p" in payload else None
-            first_index, requested_second = int(payload.get("f", 0)), int(payload.get("k", 0))
-            self._clocks.record(replica_id, int(payload.get("w", 0)))
+            skips = {int(index): str(reason) for index, reason in payload["s"]}
+            report = _parse_pause_report(payload["p"])
+            first_index, requested_second = int(payload["f"]), int(payload["k"])
+            self._clocks.record(replica_id, int(payload["w"]))
+            is_low_on_space = payload["l"]
+            is_same_format = payload["c"] == self._state_format
         except (ValueError, KeyError, TypeError) as error:
             logger.warning(
                 "dropped malformed gossip message", replica=replica_id, reason=repr(error)
             )
             return
-        if payload.get("l"):
+        if is_low_on_space:
             self.peers_low_on_space.add(replica_id)
         else:
             self.peers_low_on_space.discard(replica_id)
@@ -123,7 +111,7 @@ class Gossip:
         )
         self.digests.schedule_checkpoint(requested_second)
         for index, kind, digest in checkpoints:
-            if kind == CHAIN or payload.get("c") == self._state_format:
+            if kind == CHAIN or is_same_format:
                 self.digests.receive(replica_id, index, kind, digest)
 
 

@@ -283,9 +283,7 @@ def _warnings(wanted: RecordFilter, coverage: Coverage, rules_2_ms: int) -> list
         )
     missing = "previous values, denials, backups and replica changes"
     if rules_2_ms == INDEX_MAX:
-        warnings.append(
-            f"{missing} are not recorded under rules version 1; run `raftalloc admin raise-rules 2`"
-        )
+        warnings.append(f"{missing} are not recorded under rules version 1")
     elif wanted.since_ms < rules_2_ms:
         warnings.append(f"{missing} are recorded only from {iso_time(rules_2_ms)}")
     return warnings

@@ -28,9 +28,9 @@ from raftalloc.core.model.commands import (
     RegisterNode,
     SwitchRules,
 )
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.scheduling.constraints import find_contradiction, satisfies
 from raftalloc.core.state.root import State
+from tools.support.released_rules import required_rules
 
 TEXTS = ("a", "b", "1", "2", "3", "4")
 texts = st.lists(st.sampled_from(TEXTS), min_size=1, max_size=3).map(tuple)

@@ -7,13 +7,13 @@ from raftalloc.client.model.placement import Terms
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Ended, Refused, Spared
 from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.server.convert.placement import parse_placement_spec
 from tests.core.preemption.harness import GRACE, PreemptionHarness, low, quotas, team, urgent
 from tests.core.support.commands import node, reserve
 from tests.core.support.harness import HOUR
+from tools.support.released_rules import required_rules
 
 SLOW = PlacementSpec(await_release=True)
 EXCLUSIVE = PlacementSpec(exclusive=True)

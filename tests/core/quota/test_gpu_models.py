@@ -10,13 +10,13 @@ from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import Granted, Preempting, ReservationMade, ReservationMoved
 from raftalloc.core.model.fleet.node_assignments import Rebind
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, RAISE_QUOTA
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from raftalloc.core.query.explanation.explain import explain_pending
 from tests.core.support.commands import allocate, code_of, node, quota_with, reserve
 from tests.core.support.harness import Harness
+from tools.support.released_rules import required_rules
 
 A100 = "NVIDIA A100-SXM4-80GB"
 BIG = node("big", (A100,) * 4)

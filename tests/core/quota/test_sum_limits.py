@@ -19,12 +19,12 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.events import Ended, Granted, ReservationMade
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.rejections import QUOTA_EXCEEDED
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.server.convert import explain
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve, vector
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 from tools.support.choices import SeededRandom
+from tools.support.released_rules import required_rules
 
 
 def disks(**amounts):

@@ -10,7 +10,6 @@ from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.cli.request_options import parse_terms
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.core.query.explanation.blockers import find_blocker_sets
@@ -20,6 +19,7 @@ from raftalloc.server.convert.requests import parse_allocate
 from tests.core.preemption.harness import PreemptionHarness, low, urgent
 from tests.core.support.commands import allocate, code_of, node, provider, quota, vector
 from tests.core.support.harness import HOUR
+from tools.support.released_rules import required_rules
 
 GPU_NODES = [node(name, ("A",) * 2, cpu=8) for name in "ab"]
 

@@ -9,7 +9,6 @@ from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.resources.card_memory import read_sizes
 from raftalloc.core.model.rules import RULES_6
 from raftalloc.core.model.scheduling.placement_spec import (
@@ -22,6 +21,7 @@ from raftalloc.core.query.explanation.explain import explain
 from tests.core.preemption.harness import PreemptionHarness, low, urgent
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import HOUR, Harness
+from tools.support.released_rules import required_rules
 
 
 def cards(name, *gigabytes, model="X"):

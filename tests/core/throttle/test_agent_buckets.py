@@ -15,7 +15,6 @@ from raftalloc.core.model.cluster.access import Bind
 from raftalloc.core.model.commands import HIGH, ApplyQuotas, Origin
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate, Feedback, LimitSpec
 from raftalloc.core.model.throttling.throttle_events import CallThrottled
@@ -24,6 +23,7 @@ from raftalloc.core.throttle import agent_buckets
 from tests.core.support.commands import allocate, code_of, provider, quota
 from tests.core.support.harness import HOUR, MINUTE, SECOND
 from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost, rate
+from tools.support.released_rules import required_rules
 
 EACH = "each_agent:customer"
 ACME, BOLT = caller("acme", "customer"), caller("bolt", "customer")

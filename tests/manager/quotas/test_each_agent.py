@@ -2,11 +2,9 @@
 
 import pytest
 
-from raftalloc import ConfigError, InvalidRequest, RateLimited, Rejected, SyncResourceManager
+from raftalloc import ConfigError, InvalidRequest, RateLimited
 from raftalloc.core.state.throttle.meters import Meters
 from raftalloc.core.throttle import agent_buckets
-from raftalloc.server.servicers.writer import Writer
-from raftalloc.server.wiring import components
 
 EACH = {"quota": "customer", "each_agent": True}
 SETUP = """
@@ -80,18 +78,6 @@ def test_setup_file_refuses_a_flag_in_place_of_the_table(manager, tmp_path):
     (tmp_path / "setup.yaml").write_text("rate_limits: {crm: {requests: 1/s, each_agent: true}}")
     with pytest.raises(ConfigError, match="each_agent"):
         manager.apply_config(tmp_path / "setup.yaml")
-
-
-def test_cluster_on_rules_8_refuses_it_with_the_remedy(tmp_path, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", 8)
-    # An embedded replica would raise its rules by itself.
-    in_cluster = property(lambda _: False, lambda *_: None)
-    monkeypatch.setattr(Writer, "is_embedded", in_cluster, raising=False)
-    with (
-        SyncResourceManager(data_dir=str(tmp_path)) as manager,
-        pytest.raises(Rejected, match="raise-rules 9"),
-    ):
-        manager.set_rate_limit("crm", requests="1/s", each_agent=True)
 
 
 def test_nested_limit_stays_nested_until_that_is_changed_explicitly(manager, tmp_path):

@@ -3,9 +3,8 @@
 import httpx
 import pytest
 
-from raftalloc import Rejected, SyncResourceManager
+from raftalloc import Rejected
 from raftalloc.integrations.llm import rate_limited
-from raftalloc.server.wiring import components
 from tests.integrations.llm.support import PROMPT
 
 
@@ -56,9 +55,3 @@ def test_wrapper_tells_the_sdk_not_to_retry(manager):
     assert response.json()["error"]["code"] == "UNKNOWN_QUOTA"
     assert response.status_code == 400
     assert response.headers["x-should-retry"] == "false"
-
-
-def test_rules_9_admit_the_call(tmp_path, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", 9)
-    with SyncResourceManager(data_dir=str(tmp_path)) as manager:
-        assert rejection_code(configure(manager).rate_limiter("llm", agent_type="nobody")) is None

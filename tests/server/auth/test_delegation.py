@@ -13,19 +13,12 @@ from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
 DAY_MS = 24 * HOUR_MS
 
 
-@pytest.fixture(params=[2, 3])
-def rules(request, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", request.param)
-    return request.param
-
-
 async def nominal_cores(harness):
     listed = (await harness.admin.quotas.list_quotas()).quotas
     return {q.agent_type: kind.nominal / 1000 for q in listed for kind in q.kinds if kind.nominal}
 
 
-@pytest.mark.parametrize("rules", range(2, components.RULES_VERSION + 1), indirect=True)
-def test_child_cannot_lift_what_was_set_above(rules):
+def test_child_cannot_lift_what_was_set_above():
     async def scenario(harness):
         risk, _ = await two_tenants(harness)
         await apply(harness.admin, "root", agent_limits={"cpu": 8}, agent_allocations_max=2)
@@ -50,7 +43,6 @@ def test_child_cannot_lift_what_was_set_above(rules):
         ]
         await risk.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=halves))
         assert await nominal_cores(harness) == {"root": 10, "risk": 10, "given": 1, "kid": 1}
-        assert (await harness.admin.admin.status()).rules_version == rules
 
     run(scenario)
 

@@ -8,7 +8,6 @@ from raftalloc.api.v1 import allocator_pb2, events_pb2, pools_pb2, quotas_pb2
 from raftalloc.api.v1.ledger_pb2 import ReportRequest
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Forbidden, Rejected
-from raftalloc.server.wiring import components
 from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
 from tests.server.support.calls import call_rpc
 
@@ -75,22 +74,6 @@ def test_deleting_a_quota_lets_no_work_escape_its_tenant():
         assert (await carol.allocator.allocate(request("kid", wait_ms=HOUR_MS))).HasField("queued")
         with pytest.raises(Forbidden, match="pending request"):
             await delete(risk, "kid")
-
-    run(scenario)
-
-
-def test_rules_2_keep_a_bound_quota_and_a_referenced_name(monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", 2)
-
-    async def scenario(harness):
-        risk, trading = await two_tenants(harness)
-        await apply(trading, "models", parent="trading")
-        await REFERENCES["binding"](harness)
-        with pytest.raises(Forbidden, match="still has a binding"):
-            await delete(trading, "models")
-        await delete(harness.admin, "models")
-        with pytest.raises(Forbidden, match="is taken"):
-            await apply(risk, "models", parent="risk")
 
     run(scenario)
 

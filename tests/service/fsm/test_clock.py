@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.model.cluster.operations import PLAUSIBLE_STEP_MS
 from raftalloc.errors import NoLeader
 from raftalloc.service.fsm.clock import GRACE_MS, ClusterClock
 from tests.service.support.fakes import FakeClock
@@ -134,13 +133,6 @@ def test_cold_start_needs_recent_reports_from_a_majority():
     assert cluster_clock.can_lead
     clock.now += 60
     assert not cluster_clock.can_lead
-
-
-def test_cold_start_beside_older_releases_limits_the_outage():
-    _, cluster_clock = one_of_three(NOW_MS, n2=0)
-    assert cluster_clock.can_lead
-    assert cluster_clock.begin_leadership(30_000) == PLAUSIBLE_STEP_MS + GRACE_MS
-    assert cluster_clock.correct() == 0
 
 
 def test_step_is_published_only_after_its_entry_commits():

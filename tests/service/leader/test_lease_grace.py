@@ -9,7 +9,7 @@ import pytest
 from raftalloc.core import work
 from raftalloc.core.model.commands import CommandEnvelope, Renew, Tick
 from raftalloc.core.model.events import LOST, READY
-from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.rules import PREVIOUS_RULES, RULES
 from raftalloc.errors import NoLeader
 from raftalloc.service.fsm.gate import WORK_BUDGET
 from tests.service.leader.ticking_replica import TickingReplica
@@ -83,10 +83,10 @@ def is_live(replica, grant):
 
 
 @every_stall
-@pytest.mark.parametrize("rules", [min(RULES), max(RULES)])
+@pytest.mark.parametrize("rules", [PREVIOUS_RULES, max(RULES)])
 def test_lease_survives_a_stall_and_expires_if_abandoned(run, stall, rules):
     async def scenario():
-        async with leader(initial_rules=rules) as replica:
+        async with leader(newest_rules=rules) as replica:
             renewed = await lease(replica)
             abandoned = await lease(replica)
             await stall(replica, 2 * LEASE_S)

@@ -21,6 +21,7 @@ class TickingReplica(Replica):
             proposer=self.proposer,
             clock=self.clock,
             cluster_clock=self.cluster_clock,
+            rules=self.rules,
             replica_id=REPLICA_ID,
             heartbeat_timeout_ms=1_000,
         )

@@ -12,6 +12,7 @@ from raftalloc.service.peers.divergence import (
     DivergenceDetector,
 )
 from raftalloc.service.peers.gossip import Gossip
+from raftalloc.service.peers.rules_support import RulesSupport
 from raftalloc.service.peers.skipped_entries import SkipCoordinator
 from tests.service.support.fakes import FakeClock, Replica, cpu_request, entry_of, node
 from tools.support.memory_store import MemoryStore
@@ -57,7 +58,11 @@ class GossipingReplica:
         )
         skips = SkipCoordinator(clock=self.clock, stopped_at=0)
         self.gossip = Gossip(
-            digests=self.digests, skips=skips, clocks=WallClocks(FakeClock(), ""), version="1"
+            digests=self.digests,
+            skips=skips,
+            clocks=WallClocks(FakeClock(), ""),
+            rules=RulesSupport(FakeClock(), ""),
+            version="1",
         )
         return self
 

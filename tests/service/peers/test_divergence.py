@@ -58,7 +58,6 @@ def test_replicas_with_equal_logs_agree_on_their_checkpoints(run_scenario: RunSc
         assert replica.digests.recent_digests() == other.digests.recent_digests()
         assert replica.digests.agreed_index == other.digests.agreed_index >= 29
         assert replica.divergences == other.divergences == []
-        assert replica.gossip.peers["n2"].version == "1"
 
     run_scenario(scenario)
 

@@ -10,7 +10,7 @@ from raftalloc import SyncResourceManager
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, reservations_pb2
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
-from raftalloc.core.model.rules import RULES
+from raftalloc.core.model.rules import PREVIOUS_RULES, RULES
 from raftalloc.errors import Rejected, ReplicaFailed
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.embedded import open_embedded
@@ -97,17 +97,19 @@ def test_pause_survives_restarts_and_does_not_recur(run, tmp_path, monkeypatch, 
         async with connect(tmp_path) as (_, client):
             status, response = await client.admin.status(), await allocate(client, "new")
             assert (status.paused_index, response.rejected.code) == (index, "SCHEDULING_PAUSED")
+            assert status.rules_version == max(rules, PREVIOUS_RULES)
             await client.admin.snapshot()
 
-    monkeypatch.setattr(components, "RULES_VERSION", rules)
-    index, reservation_id = run(crash(tmp_path))
+    with monkeypatch.context() as older_release:
+        older_release.setattr(components, "RULES_VERSION", rules)
+        index, reservation_id = run(crash(tmp_path))
     monkeypatch.setenv(OPTION, str(index))
     run(check_paused())
     monkeypatch.delenv(OPTION)
     run(check_paused())
     remove_cause_and_resume(tmp_path, reservation_id)
     monkeypatch.setenv(OPTION, str(index))
-    assert run(check_serving(tmp_path)).rules_version == rules
+    assert run(check_serving(tmp_path)).rules_version == max(RULES)
 
 
 def test_history_is_rebuilt_from_the_raft_log_across_a_pause(run, tmp_path, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import CommandEnvelope
-from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.raft.config import Timing
 from raftalloc.raft.node.interfaces import NodeHooks
@@ -18,6 +17,7 @@ from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
+from raftalloc.service.peers.rules_support import RulesSupport
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
 
@@ -77,8 +77,9 @@ class Member:
                 on_gossip=lambda peer, data: wall_clocks.record(peer, int(data)),
             ),
         )
+        rules = RulesSupport(clock, replica_id)
         self.proposer = Proposer(
-            initial_rules=RULES_VERSION,
+            rules=rules,
             bulk_turns=BulkTurns(CLOCK),
             engine=self.engine,
             consensus=self.raft,
@@ -91,6 +92,7 @@ class Member:
             proposer=self.proposer,
             clock=CLOCK,
             cluster_clock=self.clock,
+            rules=rules,
             replica_id=replica_id,
         )
 

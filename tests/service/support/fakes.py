@@ -14,6 +14,7 @@ from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.proposer import Proposer
+from raftalloc.service.peers.rules_support import RulesSupport
 from tools.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
     from raftalloc.runtime.ports import EventStore, RaftMember
     from raftalloc.service.fsm.engine import AppliedEntry
     from raftalloc.service.fsm.retention import Retention
-    from raftalloc.service.leader.proposer import ProposalResult
+    from raftalloc.service.peers.rules_support import RulesSupport
+from raftalloc.service.leader.proposer import ProposalResult
 
 CLUSTER = "tests"
 REPLICA_ID = "r1"
@@ -181,7 +183,7 @@ class Replica:
         cluster_id: str = CLUSTER,
         retention: Retention | None = None,
         gate: Gate | None = None,
-        initial_rules: int = RULES_VERSION,
+        newest_rules: int = RULES_VERSION,
         **limits: int,
     ) -> None:
         self.store = store or MemoryStore()
@@ -201,13 +203,14 @@ class Replica:
         self.engine.subscribe(self.applied.append)
         self.cluster_clock = ClusterClock(self.clock)
         self.consensus = FakeConsensus(self.engine.apply)
+        self.rules = RulesSupport(self.clock, REPLICA_ID, newest_rules)
         self.proposer = Proposer(
             bulk_turns=BulkTurns(self.clock),
             engine=self.engine,
             consensus=self.consensus,
             clock=self.cluster_clock,
             replica_id=REPLICA_ID,
-            initial_rules=initial_rules,
+            rules=self.rules,
             **limits,
         )
 

@@ -91,9 +91,9 @@ def raise_rules(
         int, typer.Argument(metavar="VERSION", min=1, help="Rules version to switch to.")
     ],
 ) -> None:
-    """Switch the cluster to a newer version of the scheduling rules.
+    """Make sure that the cluster uses at least a version of the scheduling rules.
 
-    Upgrade every replica first. This cannot be undone.
+    A cluster raises its rules by itself once every replica supports them. This cannot be undone.
     """
     request = admin_pb2.RaiseRulesRequest(version=version)
     response = connection.call(lambda client: client.admin.raise_rules(request))

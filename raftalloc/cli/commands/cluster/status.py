@@ -364,29 +364,25 @@ def _describe_error(error: RaftallocError) -> str:
 
 
 def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusResponse]) -> None:
-    members = [each for each in responses if not each.removed]
-    newest = max((each.rules_supported for each in members), default=0)
     # A new cluster switches in its first entry, which also starts its clock.
-    if newest <= current or not any(each.clock_ms for each in members):
-        return
-    outdated = ", ".join(each.replica_id for each in members if each.rules_supported < newest)
-    command = f"run `raftalloc admin raise-rules {newest}`"
-    output.print_line(
-        f"the cluster uses rules version {current}; newer features need version {newest}",
-        note=f"upgrade {outdated}, then {command}" if outdated else command,
-        error=True,
-    )
+    members = [each for each in responses if each.clock_ms and not each.removed]
+    awaited = {
+        name for each in members if each.rules_version == current for name in each.rules_awaited
+    }
+    if awaited:
+        output.print_line(
+            f"the cluster stays on rules version {current} until {', '.join(sorted(awaited))} can use newer ones",
+            note="upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold",
+            error=True,
+        )
 
 
 def _print_lenient_bindings_warning(response: admin_pb2.StatusResponse) -> None:
     if count := response.lenient_bindings_count:
-        from raftalloc.core.model.rules import RULES_3
-
-        first = "raise the rules, then " if response.rules_version < RULES_3 else ""
         output.print_line(
             f"warning: {output.pluralize(count, 'binding')} from before rules version 3 can book "
             "standing reservations or change other principals' nodes",
-            note=f"{first}repeat `raftalloc auth bind` for those that `auth list` shows as not strict",
+            note="repeat `raftalloc auth bind` for those that `auth list` shows as not strict",
             error=True,
         )
 

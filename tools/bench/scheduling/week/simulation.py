@@ -23,8 +23,8 @@ from raftalloc.core import machine
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.records import REJECTED, Outcome
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION, State
-from raftalloc.server.convert.request_cache import fit_to_state
 from raftalloc.server.convert.requests import parse_allocate
 from raftalloc.server.wiring.bootstrap import initial_commands
 from tools.bench.scheduling.backlog import DAY_MS, HOUR_MS, MINUTE_MS
@@ -165,7 +165,7 @@ class Week:
         )
         attempt = Attempt(task, self._now_ms, parent)
         self.ledger.attempts.append(attempt)
-        command = fit_to_state(self.state, parse_allocate(request, commands.BEST_FIT), "", ())
+        command = match_agent_type(self.state, parse_allocate(request, commands.BEST_FIT), "", ())
         attempt.request_id = self._require(command)
         self._after(2 * MINUTE_MS, partial(self._ask_for_estimate, attempt))
 
