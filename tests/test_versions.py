@@ -6,8 +6,8 @@ import tomllib
 
 import pytest
 
-from raftalloc.core.model.rules import RULES
-from tools.support.releases import RELEASES, ROOT, create_missing_tags, has_commit
+from raftalloc.core.model.rules import PREVIOUS_RULES
+from tools.support.releases import RELEASES, ROOT, RULES_VERSIONS, create_missing_tags, has_commit
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 IMAGE_TAG = r"raftalloc:(\d+\.\d+\.\d+)"
@@ -31,8 +31,9 @@ def test_version_string_is_current(path):
     assert find_all(path, PATTERNS[path]) == {VERSION}
 
 
-def test_upgrade_guide_raises_the_rules_to_the_newest_version():
-    assert find_all("docs/guides/upgrade.md", r"raise-rules (\d+)") == {str(max(RULES))}
+def test_upgrade_guide_names_the_previous_release():
+    (previous,) = (name for name, rules in RULES_VERSIONS.items() if rules == PREVIOUS_RULES)
+    assert find_all("docs/guides/upgrade.md", r"\d+\.\d+\.\d+") == {previous}
 
 
 def test_changelog_dates_every_release():

@@ -1,40 +1,40 @@
-"""Rolling upgrades of three replicas, under load, from each release to the working tree."""
+"""Rolling upgrades of three replicas, under load, from the previous release to the working tree."""
 
 import asyncio
 import os
 import signal
 import subprocess
 import sys
+from contextlib import asynccontextmanager
 from importlib.metadata import version
 
 import pytest
 
-from raftalloc import ErrorScope, GangRole, Priority, ResourceManager, Terms
-from raftalloc.api.v1 import admin_pb2
+from raftalloc import ErrorScope, Priority
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state.root import RULES_VERSION
-from raftalloc.errors import Rejected
 from tests.cluster.support import register_fleet, run_workload, wait_for_grants
-from tests.manager.fleet import until_pending
-from tests.marks import campaign, release_source, upgrade_sources
+from tests.marks import release_source
 from tools.support import releases
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
 CURRENT = version("raftalloc")
-RAISE_RULES = admin_pb2.RaiseRulesRequest(version=RULES_VERSION)
+PREVIOUS = next(name for name, rules in releases.RULES_VERSIONS.items() if rules == PREVIOUS_RULES)
+HOLD = "RAFTALLOC_UPGRADE_RULES"
 
 
 @pytest.fixture
-def start_release(release, tmp_path, monkeypatch):
+def start_release(tmp_path, monkeypatch):
     """Return a function that starts replicas on the released code."""
-    source = release_source(release)
+    source = release_source(PREVIOUS)
     monkeypatch.chdir(tmp_path)  # `python -m` searches the working directory first.
 
     def start(cluster, *replica_ids):
@@ -56,14 +56,10 @@ async def running_versions(cluster):
     return {(status.version, status.rules_version) for status in statuses}
 
 
-async def raise_rules(client):
-    """Retry until every replica has reported its support to the leader."""
+async def wait_for_versions(cluster, *expected):
     async with asyncio.timeout(WAIT_TIMEOUT_S):
-        while True:
-            try:
-                return await client.admin.raise_rules(RAISE_RULES)
-            except Rejected:
-                await asyncio.sleep(0.2)
+        while await running_versions(cluster) != {expected}:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
 
 async def assert_consistent(cluster, acks):
@@ -97,17 +93,13 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize(
-    ("release", "side"),
-    [(release, "server") for release in upgrade_sources()]
-    + [(release, "client") for release in upgrade_sources() if release != "0.1.0"],
-)
-def test_grants_and_ends_arrive_beside_a_release(release, side, start_release, tmp_path, run):
+@pytest.mark.parametrize("side", ["server", "client"])
+def test_grants_and_ends_arrive_beside_the_previous_release(side, start_release, tmp_path, run):
     async def scenario():
         async with LocalCluster.create(tmp_path / "cluster", replicas=1, any_ports=True) as cluster:
             (start_release if side == "server" else LocalCluster.start)(cluster)
             await cluster.wait_leader()
-            source = release_source(release) if side == "client" else releases.ROOT
+            source = release_source(PREVIOUS) if side == "client" else releases.ROOT
             result = await asyncio.to_thread(
                 subprocess.check_output,
                 [sys.executable, "-c", AGENT, cluster.config.path],
@@ -119,41 +111,8 @@ def test_grants_and_ends_arrive_beside_a_release(release, side, start_release, t
     run(scenario(), timeout=280)
 
 
-@pytest.mark.parametrize("release", upgrade_sources())
-def test_gang_roles_are_granted_or_rejected_but_never_ignored(
-    release, start_release, tmp_path, run
-):
-    terms = Terms(roles=[GangRole(2, {"cpu": 8})])
-
-    async def scenario():
-        async with LocalCluster.create(tmp_path / "cluster", replicas=1, any_ports=True) as cluster:
-            start_release(cluster)
-            await cluster.wait_leader()
-            async with ResourceManager(config_path=cluster.config.path) as manager:
-                await manager.register_node("box", {"cpu": 32})
-                gang = manager.acquire(cpu=1, agent_id="a", count=3, gang=True, terms=terms)
-                if release not in ("0.1.0", "0.2.0"):
-                    async with gang:
-                        assert await used_cores(manager) == 17
-                    return
-                with pytest.raises(Rejected, match=r"terms\.roles requires rules version 3"):
-                    async with gang:
-                        pass
-                assert await used_cores(manager) == 0
-                labelled = Terms(labels={"job": "a"})
-                async with manager.acquire(cpu=1, agent_id="a", terms=labelled):
-                    assert await used_cores(manager) == 1
-
-    run(scenario(), timeout=280)
-
-
-async def used_cores(manager):
-    (cpu,) = (await manager.client.usage.utilization()).kinds
-    return cpu.used / 1000
-
-
 async def make_limited_call(client):
-    """Use the options of the SDK wrapper, which older servers and rules do not have."""
+    """Use the options of the SDK wrapper."""
     await client.throttle.set_limit(
         build_set_rate_limit_request("llm", tokens="1000/s"), timeout=WAIT_TIMEOUT_S
     )
@@ -166,66 +125,80 @@ async def make_limited_call(client):
     await registry.close()
 
 
-def last_release_with_older_rules():
-    return [name for name, rules in releases.RULES_VERSIONS.items() if rules < RULES_VERSION][-1]
+RELEASED_AGENT = """
+import select, sys
+from raftalloc import SyncResourceManager
+
+with SyncResourceManager(config_path=sys.argv[1], timeout=60) as manager:
+    print("ready", flush=True)
+    grants = 0
+    while not select.select([sys.stdin], [], [], 0.05)[0]:
+        with manager.acquire(cpu=0.1, agent_id="released", wait=60):
+            grants += 1
+    print(grants)
+"""
 
 
-@pytest.mark.parametrize("release", sorted({*upgrade_sources(), last_release_with_older_rules()}))
-def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
-    rules = releases.RULES_VERSIONS[release]
+@asynccontextmanager
+async def under_load(cluster):
+    """Run agents of both releases, and check that no call fails and no write is lost."""
+    acks, stop = Acknowledgements(), asyncio.Event()
+    async with Client(cluster.endpoints, tls=cluster.tls) as client:
+        await register_fleet(client)
+        released = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", RELEASED_AGENT, cluster.config.path),
+            env={**os.environ, "PYTHONPATH": str(release_source(PREVIOUS))},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        try:
+            assert await released.stdout.readline() == b"ready\n"
+            async with asyncio.TaskGroup() as agents:
+                for number in range(3):
+                    agents.create_task(run_workload(client, number, acks, stop, pause_s=0.02))
+                await wait_for_grants(acks, 20)
+                yield client, acks
+                stop.set()
+        finally:
+            output, _ = await released.communicate(b"stop\n")
+    assert released.returncode == 0
+    assert int(output) > 0
+    await assert_consistent(cluster, acks)
 
-    async def upgrade(cluster, client, acks):
-        leader = await cluster.wait_leader()
-        followers = [each for each in cluster.replica_ids if each != leader]
-        count = await wait_for_grants(acks, 50)
-        assert await running_versions(cluster) == {(release, rules)}
-        if rules > 1:
-            await make_limited_call(client)
-        for replica_id in (*followers, leader):
-            if rules < RULES_VERSION:
-                with pytest.raises(Rejected) as rejected:
-                    await client.admin.raise_rules(RAISE_RULES, timeout=20.0)
-                assert rejected.value.code == "RULES_UNKNOWN"
-            await stop_replica(cluster, replica_id)
-            cluster.start(replica_id)
-            await cluster.wait_responsive(replica_id)
-            count = await wait_for_grants(acks, count + 20)
-        assert await running_versions(cluster) == {(CURRENT, rules)}
 
-        limit = build_set_rate_limit_request("openai", requests="600/min")
-        if rules == 1:
-            with pytest.raises(Rejected, match="requires rules version 2"):
-                await client.throttle.set_limit(limit)
-        else:
-            await make_limited_call(client)
-        await raise_rules(client)
-        await client.throttle.set_limit(limit)
-        await wait_for_grants(acks, acks.count() + 20)
+async def roll(cluster, acks, start):
+    """Restart each replica with `start`, the leader last."""
+    leader = await cluster.wait_leader()
+    for replica_id in sorted(cluster.replica_ids, key=lambda each: each == leader):
+        await stop_replica(cluster, replica_id)
+        start(cluster, replica_id)
+        await cluster.wait_responsive(replica_id)
+        await wait_for_grants(acks, acks.count() + 10)
 
+
+@asynccontextmanager
+async def released_cluster(directory, start_release):
+    async with LocalCluster.create(directory / "cluster", any_ports=True) as cluster:
+        start_release(cluster)
+        await cluster.wait_responsive()
+        await cluster.wait_leader()
+        yield cluster
+
+
+def test_rolling_upgrade_raises_the_rules_and_loses_no_write(start_release, tmp_path, run):
     async def scenario():
-        async with LocalCluster.create(tmp_path / "cluster", any_ports=True) as cluster:
-            start_release(cluster)
-            await cluster.wait_responsive()
-            await cluster.wait_leader()
-            acks, stop = Acknowledgements(), asyncio.Event()
-            async with Client(cluster.endpoints, tls=cluster.tls) as client:
-                await register_fleet(client)
-                async with asyncio.TaskGroup() as agents:
-                    for number in range(4):
-                        agents.create_task(run_workload(client, number, acks, stop))
-                    await upgrade(cluster, client, acks)
-                    stop.set()
-            await assert_consistent(cluster, acks)
-            assert await running_versions(cluster) == {(CURRENT, RULES_VERSION)}
+        async with released_cluster(tmp_path, start_release) as cluster:
+            async with under_load(cluster) as (client, acks):
+                assert await running_versions(cluster) == {(PREVIOUS, PREVIOUS_RULES)}
+                await make_limited_call(client)
+                await roll(cluster, acks, LocalCluster.start)
+                await wait_for_versions(cluster, CURRENT, RULES_VERSION)
+                await make_limited_call(client)
 
+            # A downgraded replica names the rules that it lacks, and the others keep serving.
             leader = await cluster.wait_leader()
             await stop_replica(cluster, leader)
             start_release(cluster, leader)
-            if rules == RULES_VERSION:
-                await cluster.wait_responsive(leader)
-                await assert_consistent(cluster, acks)
-                return
-            # A downgraded replica names the rules that it lacks, and the others keep serving.
             with pytest.raises(GroupError, match=f"rules (version )?{RULES_VERSION}"):
                 await cluster.wait_responsive(leader)
             assert await cluster.wait_leader(other_than=leader)
@@ -233,29 +206,46 @@ def test_rolling_upgrade_loses_no_write(release, start_release, tmp_path, run):
     run(scenario(), timeout=280)
 
 
-@pytest.mark.parametrize("release", campaign(short=["0.1.0"], long=["0.1.0", "0.2.0"]))
-def test_acquire_waits_without_a_lease_on_older_servers_and_rules(start_release, tmp_path, run):
-    async def check(cluster):
-        async with ResourceManager(cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
-
-            async def use():
-                async with manager.acquire(cpu=1, agent_id="a", wait="1h"):
-                    pass
-
-            await manager.register_node("box", {"cpu": 1})
-            async with manager.acquire(cpu=1, agent_id="holder"):
-                waiters = asyncio.gather(*(use() for _ in range(4)))
-                assert (await until_pending(manager, "a")).expires_ms == 0
-            await waiters
-            with pytest.raises(Rejected, match="rules version 3"):
-                await manager.acquire(cpu=1, agent_id="a", node_id="box")
-
+@pytest.mark.heavy
+def test_held_cluster_rolls_back_and_loses_no_write(start_release, tmp_path, run, monkeypatch):
     async def scenario():
-        async with LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True) as cluster:
-            start_release(cluster)
-            await check(cluster)
-            await stop_replica(cluster, "n1")
-            cluster.start()
-            await check(cluster)
+        async with (
+            released_cluster(tmp_path, start_release) as cluster,
+            under_load(cluster) as (client, acks),
+        ):
+            await roll(cluster, acks, LocalCluster.start)
+            await make_limited_call(client)
+            await asyncio.sleep(3)  # Without the hold, the rules would rise within a second.
+            assert await running_versions(cluster) == {(CURRENT, PREVIOUS_RULES)}
+            await roll(cluster, acks, start_release)
+            assert await running_versions(cluster) == {(PREVIOUS, PREVIOUS_RULES)}
 
-    run(scenario())
+    monkeypatch.setenv(HOLD, "hold")
+    run(scenario(), timeout=280)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("victims", ["leader", "all"])
+def test_replicas_that_are_killed_as_the_rules_rise_recover(victims, start_release, tmp_path, run):
+    async def scenario():
+        async with (
+            released_cluster(tmp_path, start_release) as cluster,
+            under_load(cluster) as (_, acks),
+        ):
+            for replica_id in cluster.replica_ids:
+                await stop_replica(cluster, replica_id)
+                cluster.start(replica_id)
+                if replica_id != cluster.replica_ids[-1]:
+                    await cluster.wait_responsive(replica_id)
+            # The leader proposes the switch as soon as it awaits nobody.
+            leader = await cluster.wait_leader()
+            while (await cluster.status(leader)).rules_awaited:
+                pass
+            killed = [leader] if victims == "leader" else cluster.replica_ids
+            await asyncio.gather(*map(cluster.kill, killed))
+            cluster.start(*killed)
+            await cluster.wait_responsive()
+            await wait_for_versions(cluster, CURRENT, RULES_VERSION)
+            await wait_for_grants(acks, acks.count() + 10)
+
+    run(scenario(), timeout=280)

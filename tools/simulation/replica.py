@@ -189,6 +189,7 @@ class ReplicaProcess:
         *,
         host: Host,
         plan: FaultPlan,
+        newest_rules: int,
         content_entries: int,
         observers: Observers,
     ) -> None:
@@ -209,7 +210,7 @@ class ReplicaProcess:
         host.network.clocks[replica_id] = host.clock
         host.disk.timers = host.clock
         self.cluster_clock = ClusterClock(host.clock, replica_id)
-        self.rules = RulesSupport(host.clock, replica_id)
+        self.rules = RulesSupport(host.clock, replica_id, newest_rules)
         self.rules.members = lambda: [member.replica_id for member in self.raft.members]
         gate = GuardedGate(WORK_BUDGET, WORK_SECONDS)
         self.engine = gate.engine = Engine(

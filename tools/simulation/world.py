@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftalloc.core.model.commands import Cordon, Origin, TakeLead
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.model.throttling.throttle import HOLD_MS
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from raftalloc.raft.membership import voter_ids
 from raftalloc.service.peers.divergence import VERIFY_TIMEOUT_SECONDS
@@ -32,6 +34,7 @@ from tools.simulation.faults.nemesis import Nemesis
 from tools.simulation.faults.plan import draw_plan, without_faults
 from tools.simulation.faults.slowdowns import Slowdowns
 from tools.simulation.faults.stalls import Stalls
+from tools.simulation.faults.upgrades import run_upgrade
 from tools.simulation.loop import START_SECONDS, Livelock, new_loop
 from tools.simulation.network import NetworkConditions, SimNetwork
 from tools.simulation.oracles.cluster_time import CATCH_UP_SECONDS, TimeOracle
@@ -76,6 +79,8 @@ class World:
         self.plan = draw_plan(RandomSource(seed, "mix"), allowed)
         self.ids = [f"r{number}" for number in range(self.plan.replicas)]
         self.processes: dict[str, ReplicaProcess] = {}
+        self.held = set(self.ids if kinds.UPGRADE in self.plan.names else ())
+        """The replicas that start with the rules held."""
         self.faults: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
         self.trace = 0
@@ -166,6 +171,9 @@ class World:
         if kinds.EDGE in plan.names:
             tasks.append(self.loop.create_task(run_pool_clients(self), name="pools"))
             nemeses.append(self.loop.create_task(self.edges.run(), name="edges"))
+        if self.held:
+            upgrade = run_upgrade(self, self._nemesis, RandomSource(self.seed, "upgrade"))
+            nemeses.append(self.loop.create_task(upgrade, name="upgrade"))
         if names := [name for name in kinds.SLOWDOWNS if name in plan.names]:
             slowdowns = Slowdowns(self, RandomSource(self.seed, "slowdowns"), self._disks)
             nemeses.append(self.loop.create_task(slowdowns.run(names), name="slowdowns"))
@@ -306,6 +314,10 @@ class World:
             len(running) == len(expected)
             and not any(process.engine.gate.is_paused for process in running)
             and len({process.engine.index for process in running}) == 1
+            and (
+                bool(self.held)
+                or all(each.engine.rules_version == RULES_VERSION for each in running)
+            )
             and len({process.raft.applied_index for process in running}) == 1
             and all(process.engine.gaps.next_to_repair is None for process in running)
         )
@@ -377,6 +389,7 @@ class World:
                 keyring=keyring_of(self.seed, replica_id, self._starts),
             ),
             plan=self.plan,
+            newest_rules=PREVIOUS_RULES if replica_id in self.held else RULES_VERSION,
             content_entries=(
                 CHECKPOINT_ENTRIES if kinds.BIT_FLIP in self.plan.names else 10 * CHECKPOINT_ENTRIES
             ),

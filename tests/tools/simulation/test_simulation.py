@@ -144,3 +144,11 @@ def test_seeds_of_ci_plan_every_kind_of_fault():
     """CI relies on this when it runs only a few seeds."""
     plans = [World(seed, kinds.ALL, fault_seconds=0).plan for seed in range(17, 21)]
     assert {name for plan in plans for name in plan.names} == set(kinds.ALL)
+
+
+@pytest.mark.slow
+def test_replicas_that_are_killed_while_the_rules_rise_recover():
+    seeds = campaign(short=1, long=30)
+    code, report, output = simulate(f"--seeds={seeds}", "--seconds=10", "--faults=upgrade")
+    assert (code, report["violations"]) == (0, []), output
+    assert report["counts"]["killed-in-raise"] == seeds

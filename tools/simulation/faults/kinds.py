@@ -37,6 +37,8 @@ EDGE = "edge"
 """Adds the pool clients, and failovers timed at their events (edges.py)."""
 STALL = "stall"
 """Replaces all other faults by stalls of a whole cluster of one or three replicas (stalls.py)."""
+UPGRADE = "upgrade"
+"""Starts on the previous rules, and kills replicas while they rise (upgrades.py)."""
 
 EVENTS = (
     LONG_OUTAGE,
@@ -63,5 +65,5 @@ CONDITIONS = (PACKET_LOSS, LATENCY, CLOCK_DRIFT, KILL_ON_MESSAGE, SLOW_DISK)
 SLOWDOWNS = (THROTTLED_DISK, LAG, BLOCKED_API)
 """Injected one after another, beside the other faults (slowdowns.py)."""
 ALL = (*EVENTS, *CHANGES, *CONDITIONS, *SLOWDOWNS, EDGE, STALL)
-OPT_IN = (BIT_FLIP,)
-"""Run only when selected by name, because some oracles do not hold after them."""
+OPT_IN = (BIT_FLIP, UPGRADE)
+"""Run only when selected by name. Some oracles do not hold after a bit flip."""

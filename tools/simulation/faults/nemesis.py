@@ -42,7 +42,7 @@ class Nemesis:
         chance = KILL_PROBABILITY.get(str(message["type"]), 0.0002)
         if self._plan.kills_on_message and self._rng.happens(chance):
             victim = receiver if self._rng.happens(0.5) else sender
-            self._kill(
+            self.kill(
                 victim,
                 kinds.KILL_ON_MESSAGE,
                 kinds.POWER_LOSS in self._plan.events and self._rng.happens(0.7),
@@ -61,11 +61,11 @@ class Nemesis:
             other = rng.choice([name for name in ids if name != one])
         seconds = rng.choice((0.1, 0.5, 1.5, 4.0)) * rng.uniform(0.5, 1.5)
         if name in (kinds.KILL, kinds.POWER_LOSS):
-            self._kill(one, name, name == kinds.POWER_LOSS)
+            self.kill(one, name, name == kinds.POWER_LOSS)
         elif name == kinds.KILL_ALL:
             power = kinds.POWER_LOSS in self._plan.events and rng.happens(0.5)
             for replica_id in ids:
-                self._kill(replica_id, name, power)
+                self.kill(replica_id, name, power)
         elif name == kinds.PAUSE:
             world.pause(one, seconds)
         elif name == kinds.CLOCK_JUMP:
@@ -74,7 +74,7 @@ class Nemesis:
                 world.jump_clock(replica_id, step)
             if rng.happens(0.2):
                 for replica_id in ids:
-                    self._kill(replica_id, name, False)
+                    self.kill(replica_id, name, False)
         elif name == kinds.DISK_ERROR:
             kind = rng.choice(("write", "sync", "create", "rename", "sync_directory"))
             world.fail_disk(one, kind, rng.choice((errno.EIO, errno.ENOSPC)))
@@ -86,9 +86,9 @@ class Nemesis:
         elif name == kinds.LEADER_TRANSFER:
             world.transfer_leadership(one)
         elif name == kinds.LONG_OUTAGE:
-            self._kill(one, name, power=False, seconds=rng.uniform(2.0, 8.0))
+            self.kill(one, name, power=False, seconds=rng.uniform(2.0, 8.0))
         elif name in (kinds.LOST_SNAPSHOT, kinds.LOST_STORE):
-            self._kill(one, name, power=False)
+            self.kill(one, name, power=False)
             world.damage_store(one, name)
         elif name == kinds.CONNECTION_RESET:
             world.record_fault(name, f"{one} - {other}")
@@ -119,7 +119,7 @@ class Nemesis:
             network.block_route(*route)
         self._world.loop.call_later(seconds, network.heal_partitions)
 
-    def _kill(self, replica_id: str, name: str, power: bool, seconds: float = 0.0) -> None:
+    def kill(self, replica_id: str, name: str, power: bool, seconds: float = 0.0) -> None:
         if replica_id not in self._world.processes:
             return
         self._world.record_fault(name, f"{replica_id}{' power' if power else ''}")

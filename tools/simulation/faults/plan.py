@@ -76,7 +76,7 @@ def _draw(rng: RandomSource, allowed: Sequence[str]) -> FaultPlan:
     if kinds.LOST_DISK in names:
         # Together, these faults could destroy every copy of the history.
         names = [name for name in names if name not in (kinds.LOST_STORE, kinds.LOST_SNAPSHOT)]
-    events = tuple(name for name in names if name in (*kinds.EVENTS, *kinds.OPT_IN))
+    events = tuple(name for name in names if name in (*kinds.EVENTS, kinds.BIT_FLIP))
     conditions = NetworkConditions(is_stream=kinds.PACKET_LOSS not in names)
     if kinds.PACKET_LOSS in names:
         conditions.loss = rng.choice((0.01, 0.05, 0.2))
