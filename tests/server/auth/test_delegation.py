@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.api.v1 import access_pb2, admin_pb2, fleet_pb2, quotas_pb2, reservations_pb2
 from raftalloc.client.model.quotas import parse_quota_node
+from raftalloc.core.model import required_rules
 from raftalloc.errors import Forbidden, RaftallocError
 from raftalloc.server.wiring import components
 from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
@@ -294,6 +295,7 @@ def test_changing_the_pool_of_a_node_needs_manage_pools():
 @pytest.mark.slow
 def test_bindings_from_older_rules_keep_their_rights_until_they_are_repeated(monkeypatch):
     monkeypatch.setattr(components, "RULES_VERSION", 2)
+    monkeypatch.setattr(required_rules, "PREVIOUS_RULES", 2)
 
     async def scenario(harness):
         await two_tenants(harness)
@@ -301,7 +303,8 @@ def test_bindings_from_older_rules_keep_their_rights_until_they_are_repeated(mon
         one, two = [await harness.as_principal(name, "node") for name in ("host1", "host2")]
         await register(one, "n")
         assert (await harness.admin.admin.status()).rules_version == 2
-        await harness.admin.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=3))
+        monkeypatch.setattr(components.RulesSupport, "members_without", lambda *_: [])
+        await harness.admin.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=11))
         await heartbeat(one, "n")
         await register(two, "n", pool="other")
         await reserve(agent, standing=True)

@@ -10,6 +10,7 @@ from raftalloc import SyncResourceManager
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, reservations_pb2
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
+from raftalloc.core.model import required_rules
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES
 from raftalloc.errors import Rejected, ReplicaFailed
 from raftalloc.runtime.system import SystemClock
@@ -102,6 +103,7 @@ def test_pause_survives_restarts_and_does_not_recur(run, tmp_path, monkeypatch, 
 
     with monkeypatch.context() as older_release:
         older_release.setattr(components, "RULES_VERSION", rules)
+        older_release.setattr(required_rules, "PREVIOUS_RULES", rules)
         index, reservation_id = run(crash(tmp_path))
     monkeypatch.setenv(OPTION, str(index))
     run(check_paused())
