@@ -19,18 +19,8 @@ from tools.bench import guard
 from tools.bench.aged import aged, names
 from tools.bench.agents import agents
 from tools.bench.busy import busy
-from tools.bench.consensus import floor, raft
-from tools.bench.core import (
-    kernel,
-    placement,
-    preemption,
-    queue,
-    quota,
-    replay,
-    reservations,
-    scale,
-    wire,
-)
+from tools.bench.consensus import floor
+from tools.bench.core import kernel, scale
 from tools.bench.figures import Figures
 from tools.bench.observability import analytics, audit, history, telemetry, ui
 from tools.bench.peers.peer import PeerFailed
@@ -52,7 +42,7 @@ from tools.bench.replica import (
     stalls,
     steady,
 )
-from tools.bench.rpc import batch, mixed, reads, security, stream, unary, watch
+from tools.bench.rpc import batch, mixed, reads, security, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, kubernetes_gpus, quality
 from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
@@ -73,15 +63,11 @@ BENCHES: Final[dict[str, Bench]] = {
         fleet,
         unary,
         batch,
-        stream,
         mixed,
         reads,
         watch,
-        wire,
         kernel,
         scale,
-        replay,
-        raft,
         failover,
         idle,
         idle_polls,
@@ -95,14 +81,9 @@ BENCHES: Final[dict[str, Bench]] = {
         catchup,
         aged,
         names,
-        placement,
         quality,
-        queue,
-        preemption,
-        quota,
         audit,
         history,
-        reservations,
         throttle,
         waiters,
         each_agent,
@@ -119,8 +100,8 @@ BENCHES: Final[dict[str, Bench]] = {
     )
 }
 STANDARD: Final = (
-    "fleet", "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale",
-    "replay", "reads", "memory", "security",
+    "fleet", "kernel", "unary", "batch", "mixed", "watch", "steady", "restart", "catchup", "scale", "reads",
+    "memory", "security",
 )  # fmt: skip
 """The default benchmarks. Most of them also measure `floor`."""
 FAILURES: Final = (RaftallocError, ChildFailed, PeerFailed, AssertionError, OSError)

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.writes import WriteBatcher
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.core.codec.entries import decode_entry, encode_entry, encode_events
 from raftalloc.core.fastpath.kernel import KERNEL

@@ -41,26 +41,18 @@ def run_bench(tmp_path, monkeypatch):
 @pytest.mark.cluster
 @pytest.mark.heavy
 @pytest.mark.timeout(200)
-def test_raft_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
-    report = run_bench("raft")
-    for case in ("100B_1", "100B_64", "100B_1000", "64KB_1", "64KB_64"):
-        assert report["raft"][f"{case}_entries"]["median"] > 0
-        assert report["raft"][f"{case}_p99"]["median"] >= report["raft"][f"{case}_p50"]["median"]
-    assert report["raft"]["16x100_requests"]["unit"] == "1/s"
-    assert report["raft"]["failover"]["min"] > 0
+def test_unary_benchmark_reports_figures_and_ratios(run_bench, tmp_path):
+    report = run_bench("unary")
+    assert report["unary"]
     assert report["floor"]["fdatasync_200B_p50"]["median"] > 0
-    assert report["ratios"]["one at a time / (3 fdatasync + 2 round trips in TLS)"] > 0
+    assert report["ratios"]
+    assert all(ratio > 0 for ratio in report["ratios"].values())
     assert report["machine"]["cores"] >= 1
     assert list((tmp_path / "local").iterdir()) == [], "data is removed"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    heavy_after_first(
-        ["quota", "queue", "preemption", "scale", "telemetry", "fleet", "wire", "disk"]
-    ),
-)
+@pytest.mark.parametrize("name", heavy_after_first(["scale", "telemetry", "fleet", "disk"]))
 def test_benchmark_reports_positive_figures(name, run_bench):
     figures = run_bench(name)[name]
     assert all(figure["median"] > 0 for figure in figures.values())
@@ -156,12 +148,12 @@ def _sigint_not_ignored():
 @pytest.mark.heavy
 def test_signal_interrupts_cpu_bound_benchmark(number, tmp_path):
     with subprocess.Popen(
-        [sys.executable, "-m", "tools.bench", "queue"],
+        [sys.executable, "-m", "tools.bench", "scale"],
         cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     ) as running:  # fmt: skip
         assert running.stdout is not None
-        assert any("waiting in" in line for line in running.stdout), "the benchmark did not start"
+        assert any("run 1 of" in line for line in running.stdout), "the benchmark did not start"
         running.send_signal(number)
         try:
             assert running.wait(20) == Exit.INTERRUPTED
@@ -173,7 +165,7 @@ def test_signal_interrupts_cpu_bound_benchmark(number, tmp_path):
 def test_standard_set_is_the_default(capsys):
     assert main.parse(["--peers", "--json", "x"]).benches == main.STANDARD
     assert {*main.STANDARD} <= {*main.BENCHES}
-    assert main.parse(["raft"]).benches == ["raft"]
+    assert main.parse(["unary"]).benches == ["unary"]
     for wrong in ("--help", "rift"):
         with pytest.raises(SystemExit):
             main.parse([wrong])
@@ -213,12 +205,6 @@ def test_figures_survive_failure_and_interruption(tmp_path, monkeypatch, capsys)
         "two failed: FileNotFoundError: [Errno 2] No such file or directory: 'etcd'"
         in capsys.readouterr().err
     )
-
-
-def test_missing_traces_are_skipped(run_bench, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("tools.bench.core.replay.TRACES", tmp_path)
-    run_bench("replay")
-    assert f"openb_default is skipped: it is not in {tmp_path}" in capsys.readouterr().err
 
 
 def test_ratio_uses_medians_and_needs_all_figures():

@@ -36,8 +36,8 @@ from raftalloc.client.handles.waiting.polls import LONG_POLL_MS
 from raftalloc.client.rpc import wait_log
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, SecureChannels
 from raftalloc.client.rpc.multiplex import CallStream
-from raftalloc.client.rpc.retry import OVERLOAD_BACKOFF_S_MAX
-from raftalloc.client.rpc.status import DELAY, RULES
+from raftalloc.client.rpc.shedding import OVERLOAD_BACKOFF_S_MAX
+from raftalloc.client.rpc.status import DELAY
 from raftalloc.client.stubs.base import background_delay
 from raftalloc.config import load_connection
 from raftalloc.server.status import RETRY_AFTER
@@ -79,7 +79,6 @@ class Agent:
         self._session = 0
         self._sequence = 0
         self._unanswered: set[int] = set()
-        self._has_rules_4 = False
         self._follow: asyncio.Task[Any] | None = None
         self._follow_id = 0
         self._due = 0.0
@@ -159,8 +158,7 @@ class Agent:
             pause = max(pause, retry_after_ms / 1000)
             await asyncio.sleep(pause * self._rng.uniform(1, 2))
         assert result is not None, "the stream has ended"
-        response, trailers = result
-        self._has_rules_4 |= RULES in trailers
+        response, _ = result
         return response_type.FromString(response)
 
     async def _write(self, method: str, request: Any, delay: float = 0) -> Any:
@@ -170,7 +168,7 @@ class Agent:
         self._unanswered.add(sequence)
         request.idempotency.session = self._session
         request.idempotency.sequence = sequence
-        request.idempotency.acknowledged = min(self._unanswered) - 1 if self._has_rules_4 else 0
+        request.idempotency.acknowledged = min(self._unanswered) - 1
         response_type = getattr(allocator_pb2, f"{method}Response")
         try:
             return await self._call(f"Allocator/{method}", request, response_type, delay=delay)
@@ -209,9 +207,9 @@ class Agent:
         if response.HasField("granted"):
             return response.granted.allocations[0], bool(response.follow_id)
         request_id = response.queued.request_id
-        poll = notices_pb2.WaitForGrantRequest(request_id=request_id, wait_ms=LONG_POLL_MS)
-        if self._has_rules_4:
-            poll.session = self._session
+        poll = notices_pb2.WaitForGrantRequest(
+            request_id=request_id, wait_ms=LONG_POLL_MS, session=self._session
+        )
         renewal = allocator_pb2.RenewWaitRequest(request_id=request_id, agent_id=agent_id)
         renewals = self._spawn(self._renew("RenewWait", renewal))
         report = self._spawn(self._read_shortages(response.queued))

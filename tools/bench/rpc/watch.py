@@ -1,7 +1,7 @@
 """1,000 watchers that each receive 10 events per second, under full and paced allocation load.
 
-The watchers share one process. They first use its client's shared stream (`watched`), then one
-stream each across all replicas (`apart`), as separate processes would.
+The watchers share one process. Each has a stream of its own, and those are spread across all replicas,
+as the streams of separate processes would be.
 
 `python -m tools.bench.rpc.watch OPTIONS` runs a load generator or the watchers.
 """
@@ -47,7 +47,7 @@ _WATCH: Final = "/raftalloc.api.v1.Events/Watch"
 
 
 async def measure(context: Context) -> None:
-    """Run the same load without watchers, with a shared stream and with one stream each."""
+    """Run the same load without watchers and with them."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with harness.started(
@@ -64,12 +64,11 @@ async def measure(context: Context) -> None:
                 context.log(f"run {run + 1} of {context.runs}: the same at {pace:,.0f} a second")
                 context.figures.add(NAME, "paced_to", pace, "1/s")
                 await _load(context, cluster, loader, "paced_alone", pace)
-                for case, begin in (("watched", "together"), ("apart", "apart")):
-                    await watchers.call(begin)
-                    context.log(f"run {run + 1} of {context.runs}: {WATCHERS} watchers {begin}")
-                    for name, rate in ((case, 0.0), (f"paced_{case}", pace)):
-                        await _load(context, cluster, loader, name, rate)
-                        _record(context.figures, name, await watchers.call("seen"))
+                await watchers.call("begin")
+                context.log(f"run {run + 1} of {context.runs}: {WATCHERS} watchers")
+                for name, rate in (("watched", 0.0), ("paced_watched", pace)):
+                    await _load(context, cluster, loader, name, rate)
+                    _record(context.figures, name, await watchers.call("seen"))
             finally:
                 await watchers.stop()
                 await loader.stop()
@@ -101,9 +100,8 @@ def relate(figures: Figures) -> None:
     for pace, suffix in (("", ""), ("paced_", ", at a pace")):
         for name in ("rate", "p50", "p99", "cpu_replicas"):
             under = [(NAME, f"{pace}alone_{name}", 1.0)]
-            for case, label in (("watched", "watchers"), ("apart", "a stream each")):
-                over = (NAME, f"{pace}{case}_{name}")
-                figures.relate(f"{name} with {label} / without{suffix}", over, under)
+            over = (NAME, f"{pace}watched_{name}")
+            figures.relate(f"{name} with watchers / without{suffix}", over, under)
     floor.relate_rate(figures, "allocations with watchers", NAME, "watched_rate")
 
 
@@ -140,10 +138,9 @@ async def load(client: Client, seconds: float, pace: float = 0.0) -> dict[str, A
 
 
 class _Watchers:
-    """Watches through the client, or through a bare stub with one stream per watcher."""
+    """Watches through a bare stub with one stream per watcher."""
 
-    def __init__(self, client: Client, endpoints: list[str], tls: TlsFiles) -> None:
-        self._client = client
+    def __init__(self, endpoints: list[str], tls: TlsFiles) -> None:
         self._channels = [SecureChannels(each, tls, ()).current().raw for each in endpoints]
         self._streams: list[asyncio.Task[None]] = []
         self._late: list[float] = []
@@ -151,18 +148,11 @@ class _Watchers:
         self._since = self._cpu = 0.0
         self._clock = SystemClock()
 
-    async def begin(self, *, together: bool) -> None:
-        """Replace the previous watchers, and wait until each new one is subscribed."""
-        for stream in self._streams:
-            stream.cancel()
-        await asyncio.gather(*self._streams, return_exceptions=True)
-        watch = self._client.events.watch if together else self._by_stub
-        # Discover the leader, as any client that also makes calls would.
-        await self._client.admin.status()
+    async def begin(self) -> None:
+        """Start the watchers, and wait until each is subscribed."""
         subscribed = [asyncio.Event() for _ in range(WATCHERS)]
         self._streams = [
-            asyncio.create_task(self._watch(watch, agent, subscribed[agent]))
-            for agent in range(WATCHERS)
+            asyncio.create_task(self._watch(agent, subscribed[agent])) for agent in range(WATCHERS)
         ]
         await asyncio.gather(*(each.wait() for each in subscribed))
         self.seen()
@@ -180,9 +170,9 @@ class _Watchers:
         self._since, self._cpu = time.perf_counter(), time.process_time()
         return result
 
-    async def _watch(self, watch: Any, agent: int, subscribed: asyncio.Event) -> None:
+    async def _watch(self, agent: int, subscribed: asyncio.Event) -> None:
         wanted = events_pb2.EventFilter(types=["Granted"], agent_id=f"agent_{agent}")
-        async for response in watch(events_pb2.WatchRequest(filter=wanted)):
+        async for response in self._by_stub(events_pb2.WatchRequest(filter=wanted)):
             subscribed.set()
             if response.events:
                 self._events += len(response.events)
@@ -203,14 +193,14 @@ async def main(options: dict[str, Any]) -> None:
     """Serve commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
-        watchers = _Watchers(client, options["endpoints"], tls)
+        watchers = _Watchers(options["endpoints"], tls)
 
         async def handle(command: str, arguments: dict[str, Any]) -> Any:
             if command == "load":
                 return await load(client, **arguments)
             if command == "seen":
                 return watchers.seen()
-            return await watchers.begin(together=command == "together")
+            return await watchers.begin()
 
         await serve_commands(handle)
 
