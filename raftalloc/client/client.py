@@ -19,8 +19,9 @@ from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
 from raftalloc.client.rpc.outages import KnownCluster, Outages
 from raftalloc.client.rpc.refresh import MemberRefresher
-from raftalloc.client.rpc.retry import Caller, check_timeout, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import check_timeout, loop_time
 from raftalloc.client.rpc.tokens import resolve_token
 from raftalloc.client.rpc.traced import traced
 from raftalloc.client.rpc.transport import Contact, GrpcTransport, Transport
@@ -171,7 +172,7 @@ class Client:
         self.pools = PoolsService(caller)
         self.throttle = ThrottleService(caller, credentials_id)
         self.queue = QueueService(caller)
-        self.events = EventsService(caller, shares=transport is None)
+        self.events = EventsService(caller)
         self.audit = AuditService(caller)
         self.access = AccessService(caller)
         self.admin = AdminService(caller)
@@ -207,7 +208,6 @@ class Client:
             await self._write_batcher.close()
             await self._background_batcher.close()
             await self._unhurried_batcher.close()
-            await self.events.close()
             await close_sessions([self], through=self)
         finally:
             await self._router.close()
@@ -229,7 +229,7 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
     session_ids = [
         session_id for owner in owners for session_id in owner._caller.sessions.take_closable()
     ]
-    await through._caller.close_sessions(session_ids)
+    await through._caller.writes.close(session_ids)
 
 
 async def disconnect_if_idle(client: Client) -> None:

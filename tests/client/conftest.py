@@ -20,7 +20,7 @@ PREFIX = "/raftalloc.api.v1."
 
 
 def _method_types() -> dict[str, Any]:
-    """Map each method path to its message types and whether either side streams."""
+    """Map each method path to its message types and whether its response is a stream."""
     from google.protobuf import message_factory
 
     from raftalloc.api.v1 import (
@@ -49,7 +49,6 @@ def _method_types() -> dict[str, Any]:
                 types[f"/{service.full_name}/{method.name}"] = (
                     message_factory.GetMessageClass(method.input_type),
                     message_factory.GetMessageClass(method.output_type),
-                    method.client_streaming,
                     method.server_streaming,
                 )
     return types
@@ -99,7 +98,7 @@ class _Handlers(grpc.GenericRpcHandler):
     def service(self, details: Any) -> Any:
         if details.method not in self.types:
             return None
-        request_type, response_type, streams_in, streams_out = self.types[details.method]
+        request_type, response_type, streams_out = self.types[details.method]
         name = details.method.removeprefix(PREFIX)
         handler = self.replica.handlers.get(name)
         if handler is None:
@@ -108,8 +107,6 @@ class _Handlers(grpc.GenericRpcHandler):
             "request_deserializer": request_type.FromString,
             "response_serializer": response_type.SerializeToString,
         }
-        if streams_in:
-            return grpc.stream_stream_rpc_method_handler(handler, **codec)
         if streams_out:
             return grpc.unary_stream_rpc_method_handler(
                 self._recording(name, handler, True), **codec

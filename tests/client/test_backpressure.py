@@ -10,10 +10,12 @@ from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.batching.writes import CRITICAL_IN_FLIGHT_MAX, WriteBatcher
 from raftalloc.client.rpc.receipts import Receipt
-from raftalloc.client.rpc.retry import SHED_ATTEMPT_S_MIN, Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.shedding import SHED_ATTEMPT_S_MIN
 from raftalloc.client.rpc.status import from_row_failure
 from raftalloc.client.rpc.streams import StreamRetry
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import NoLeader, OutcomeUnknown, Overloaded, Unavailable
 from tests.service.support.fakes import run_ready_tasks
 from tools.simulation.loop import VirtualLoop

@@ -9,8 +9,9 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, Overloaded
 from raftalloc.server.transport.admission import WAIT_SHARE
 from tools.simulation.loop import VirtualLoop

@@ -1,4 +1,4 @@
-"""Hold one lease through each endpoint until stdin closes. Runs on released code too.
+"""Hold one lease through each endpoint until stdin closes.
 
 Usage: lease_holder.py TLS_DIRECTORY LEASE_SECONDS ENDPOINT...
 """

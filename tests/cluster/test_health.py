@@ -10,7 +10,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.commands.cluster.status import replicas_table
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from tests.cluster.support import (
     FREQUENT_SNAPSHOTS,
     lose_disk_and_replace,

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.support import COMMAND
-from tests.marks import release_source
 from tools.support import releases
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -19,9 +18,9 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 
 REPLICAS = ("n1", "n2", "n3")
-RELEASE = "0.3.0"
 LEASE_S = 12
 HOLDER = Path(__file__).with_name("lease_holder.py")
+PLAIN_HOLDER = Path(__file__).with_name("plain_lease_holder.py")
 # A process shares one connection per address. With three ports, round robin gives it one to each replica.
 PORTS = range(7001, 7004)
 CLOSING_PORTS = range(8001, 8004)
@@ -43,7 +42,6 @@ class Site:
         self.network = network
         self.directory = directory
         self.certificates = directory / "certs"
-        self.release = release_source(RELEASE)
         self.blackhole("add", "app", REPLICAS)
         config = directory / "cluster.toml"
         config.write_text(
@@ -99,11 +97,11 @@ class Site:
         addresses = (self.network[name].address for name in targets)
         self.network[host].ip(*(f"route {action} blackhole {address}" for address in addresses))
 
-    def hold(self, ports, source):
+    def hold(self, program, ports):
         process = self.network["app"].start(
-            *(sys.executable, HOLDER, self.certificates, str(LEASE_S)),
+            *(sys.executable, program, self.certificates, str(LEASE_S)),
             *(f"balancer:{port}" for port in ports),
-            env=os.environ | {"PYTHONPATH": str(source)},
+            env=os.environ | {"PYTHONPATH": str(releases.ROOT)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -111,8 +109,8 @@ class Site:
         assert process.stdout.readline() == "holding\n"
         return process
 
-    def check_leases_survive(self, fault, released_ports=PORTS):
-        holders = [self.hold(PORTS, releases.ROOT), self.hold(released_ports, self.release)]
+    def check_leases_survive(self, fault, plain_ports=PORTS):
+        holders = [self.hold(HOLDER, PORTS), self.hold(PLAIN_HOLDER, plain_ports)]
         fault()
         time.sleep(1.5 * LEASE_S)  # A new leader extends the leases a little.
         outputs = [holder.communicate(timeout=WAIT_TIMEOUT_S)[0] for holder in holders]
@@ -137,7 +135,7 @@ def cut_off_the_leader(site):
 
 def pause_the_leader(site):
     process = site.replicas[site.wait_until_healthy()]
-    # A paused replica cannot close the connections of released clients, so the balancer must.
+    # A paused replica cannot close the connections of plain gRPC clients, so the balancer must.
     site.check_leases_survive(lambda: process.send_signal(signal.SIGSTOP), CLOSING_PORTS)
     process.send_signal(signal.SIGCONT)
 
@@ -149,7 +147,7 @@ def remove_a_follower_that_keeps_running(site):
     assert site.replicas[follower].poll() is None
 
 
-def test_current_and_released_clients_keep_their_leases(site):
+def test_managers_and_plain_grpc_clients_keep_their_leases(site):
     cut_off_the_leader(site)
     pause_the_leader(site)
     remove_a_follower_that_keeps_running(site)

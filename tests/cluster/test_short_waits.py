@@ -11,13 +11,11 @@ from raftalloc.api.multiplex import REPLY_WAIT, REPLY_WAIT_MS_MAX
 from raftalloc.api.v1.allocator_pb2 import AllocateResponse, ListRequest
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.errors import OutcomeUnknown, Unavailable
-from tests.marks import release_source
 from tools.support.waiting import WAIT_TIMEOUT_S, more_than, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
-LAST_RELEASE_WITHOUT_HOLDS = "0.7.0"
 SLOTS = 4
 MANAGERS = 3
 TASKS_PER_MANAGER = 6
@@ -142,21 +140,3 @@ def test_follower_forwards_a_hold(tmp_path, run):
     response = run(scenario(), timeout=2 * WAIT_TIMEOUT_S)
     assert response.WhichOneof("outcome") == "queued"
     assert response.waited_ms > 0
-
-
-@pytest.mark.heavy
-def test_older_leader_answers_a_forwarded_hold_at_once(tmp_path, monkeypatch, run):
-    async def scenario():
-        async with LocalCluster.create(tmp_path, any_ports=True) as cluster:
-            with monkeypatch.context() as patch:
-                patch.setenv("PYTHONPATH", str(release_source(LAST_RELEASE_WITHOUT_HOLDS)))
-                cluster.start()
-            async with follower_of_full_cluster(cluster) as follower:
-                await cluster.restart_replica(follower)
-                while await cluster.wait_leader() == follower:
-                    await cluster.restart_replica(follower)
-                return await queue_through(cluster, follower)
-
-    response = run(scenario(), timeout=2 * WAIT_TIMEOUT_S)
-    assert response.WhichOneof("outcome") == "queued"
-    assert response.waited_ms == 0

@@ -20,7 +20,7 @@ from raftalloc.raft.transport import tcp
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.server.transport import leader_probe
-from tests.marks import release_source, upgrade_sources
+from tests.marks import release_source
 from tests.security.renewal_cluster import Cluster
 from tools.support.certificates import Authority, now_s
 from tools.support.waiting import until
@@ -98,23 +98,21 @@ def test_idle_clients_and_forwarders_survive_renewal(on_cluster, monkeypatch, in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("invalidate", [Cluster.expire, Cluster.revoke])
-def test_watch_and_batch_stream_resume_without_a_gap(on_cluster, invalidate):
+def test_watch_resumes_without_a_gap(on_cluster, invalidate):
     async def scenario(cluster):
         granted = events_pb2.WatchRequest(filter={"types": ["Granted"]})
         watch = cluster.client().events.watch(granted)
         await anext(watch)
         allocated, watched = [], []
 
-        async def requests():
-            yield REQUEST
-            await until(lambda: allocated)
-            await invalidate(cluster, cluster.renew())
-            for _ in range(5):
-                yield REQUEST
-
         async with aclosing(watch):
-            async for response in cluster.client().allocator.allocate_stream(requests()):
-                allocated += [each.id for each in response.granted.allocations]
+            allocator = cluster.client().allocator
+            for number in range(6):
+                if number == 1:
+                    await invalidate(cluster, cluster.renew())
+                allocated += [
+                    each.id for each in (await allocator.allocate(REQUEST)).granted.allocations
+                ]
             while len(watched) < 6:
                 watched += [event.subject for event in (await anext(watch)).events]
         assert watched == allocated
@@ -268,9 +266,8 @@ def test_token_client_reloads_its_ca(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", upgrade_sources())
 def test_released_client_survives_expiry(on_cluster, version):
-    source = release_source(version)
+    source = release_source(LATEST_RELEASE)
 
     async def scenario(cluster):
         pipe = asyncio.subprocess.PIPE

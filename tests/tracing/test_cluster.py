@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 
+import grpc
 import pytest
-from opentelemetry import trace
+from opentelemetry import propagate, trace
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.api.v1 import allocator_pb2, allocator_pb2_grpc, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.routing import Router
@@ -147,14 +149,18 @@ def test_a_batch_continues_a_sampled_trace_and_links_the_others(
 
 
 def test_streamed_requests_join_the_callers_trace(cluster, receiver, span, run):
-    async def requests():
-        yield REQUEST
-
     async def scenario():
-        async with connect(cluster) as client:
-            await client.allocator.allocate(REQUEST)
+        leader = cluster.endpoint(await cluster.wait_leader())
+        await cluster.close()
+        files = (cluster.tls.ca, cluster.tls.key, cluster.tls.certificate)
+        credentials = grpc.ssl_channel_credentials(*(Path(each).read_bytes() for each in files))
+        async with grpc.aio.secure_channel(leader, credentials) as channel:
+            stub = allocator_pb2_grpc.AllocatorStub(channel)
             with span("import"):
-                return [each async for each in client.allocator.allocate_stream(requests())]
+                headers = {}
+                propagate.inject(headers)
+                call = stub.AllocateStream(iter([REQUEST]), metadata=tuple(headers.items()))
+                return [each async for each in call]
 
     assert [each.HasField("granted") for each in run(scenario())] == [True]
     run(until(lambda: receiver.paths("import", "raftalloc.apply")))

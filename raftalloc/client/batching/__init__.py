@@ -1,5 +1,4 @@
 """Combine concurrent calls into fewer RPCs, transparently to callers.
 
-Start with `writes`; `columns` holds its encoding. `reads` batches Get calls, `pipeline` drives
-AllocateStream, and `watch_mux` multiplexes watches.
+Start with `writes`; `columns` holds its encoding. `reads` batches Get calls.
 """

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import decode_allocations
-from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX, UNBATCHED_FALLBACK_S
-from raftalloc.errors import InvalidRequest
+from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX
 from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
@@ -48,15 +47,11 @@ class ReadBatcher:
         self._batches: dict[asyncio.Task[None], list[_PendingRead]] = {}
         self._single_calls = 0
         self._send_scheduled = False
-        self._unbatched_until = 0.0
         self._tracer = get_tracer()
 
     async def get(self, request: allocator_pb2.GetRequest) -> allocator_pb2.GetResponse:
         """Get one allocation by ID, sharing an RPC with concurrent calls."""
-        loop = asyncio.get_running_loop()
-        if loop.time() < self._unbatched_until:
-            return await self._fetch(request)
-        reader = _PendingRead(request.id, loop.create_future())
+        reader = _PendingRead(request.id, asyncio.get_running_loop().create_future())
         if self._tracer is None:
             return await self._wait(reader, request)
         with self._tracer.span("raftalloc.get") as reader.span:
@@ -133,8 +128,6 @@ class ReadBatcher:
                 else allocator_pb2.GetResponse(allocation=each, stale=found.stale)
                 for each in decode_allocations(found.columns)
             ]
-        except InvalidRequest:  # Older replicas lack multi-ID Get.
-            self._unbatched_until = asyncio.get_running_loop().time() + UNBATCHED_FALLBACK_S
         except Exception as error:  # noqa: BLE001 - forwarded to every caller
             for reader in batch:
                 if not reader.future.done():

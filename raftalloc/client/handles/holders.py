@@ -1,4 +1,4 @@
-"""Describe the holders that the server names in its replies. One before 0.6.0 names none."""
+"""Describe the holders that the server names in its replies."""
 
 from __future__ import annotations
 

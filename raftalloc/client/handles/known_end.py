@@ -10,7 +10,7 @@ import asyncio
 import math
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -19,7 +19,7 @@ from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, LEASE_EXPIRED
 from raftalloc.client.handles.replacements import follow_migrations, release_with_replacements
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:

@@ -2,13 +2,12 @@
 
 One `Notices.Follow` long poll covers a manager's allocations. The leader adds the manager's later
 grants to it and removes its releases, so those cost no further message. Any other difference between
-the call and the trackers replaces the call. Older and overloaded replicas are polled instead.
+the call and the trackers replaces the call. An overloaded replica is polled instead.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from typing import TYPE_CHECKING, Final
@@ -16,14 +15,12 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.multiplex import FOLLOWED_IDS_MAX
 from raftalloc.api.v1 import notices_pb2, types_pb2
 from raftalloc.client.rpc.jitter import jitter
+from raftalloc.client.rpc.long_polls import long_poll_backoff
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S
-from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
-from raftalloc.client.rpc.status import UnknownMethod
-from raftalloc.client.rpc.timers import due_time
+from raftalloc.client.rpc.timers import due_time, loop_time
 from raftalloc.errors import (
     Forbidden,
-    InvalidRequest,
     OutcomeUnknown,
     Overloaded,
     RaftallocError,
@@ -183,8 +180,7 @@ class AllocationMonitor:
                     polls_left = polls_left or FALLBACK_POLLS
                 if loop_time() - sent_at > IDLE_PING_AFTER_S:  # The call had been working.
                     failures = 0
-                if not isinstance(error, UnknownMethod):
-                    await long_poll_backoff(failures)
+                await long_poll_backoff(failures)
                 failures += 1
             await asyncio.sleep(self._next_call_at - loop_time())
 
@@ -228,9 +224,7 @@ class AllocationMonitor:
         changed = []
         for at in range(0, len(ids), FOLLOWED_IDS_MAX):
             part = ids[at : at + FOLLOWED_IDS_MAX]
-            found: list[types_pb2.Allocation | None] = [None] * len(part)
-            with contextlib.suppress(InvalidRequest):  # Older replicas lack multi-ID Get.
-                found = await self._client.allocator.get_many(part)
+            found = await self._client.allocator.get_many(part)
             for allocation_id, message in zip(part, found, strict=True):
                 known = {each.message.preempt_ms for each in self._trackers.get(allocation_id, ())}
                 if message is None or message.replacement_id or known != {message.preempt_ms}:

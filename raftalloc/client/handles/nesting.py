@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.client.gpu_memory import may_match
 from raftalloc.client.model.results import Refusal
+from raftalloc.client.stubs.gpu_memory import may_match
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.core.model.resources.sum_kinds import amount_against, sum_kind_of
 from raftalloc.errors import RaftallocError

@@ -20,7 +20,7 @@ from raftalloc.client.handles.members import call_each
 from raftalloc.client.handles.pending import GONE_CODES, ever_queued_part, live_members, withdraw
 from raftalloc.client.handles.replacements import release_with_replacements, with_replacements
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
-from raftalloc.client.rpc.retry import long_poll_backoff
+from raftalloc.client.rpc.long_polls import long_poll_backoff
 from raftalloc.errors import (
     Forbidden,
     OutcomeUnknown,

@@ -24,7 +24,8 @@ from raftalloc.client.handles.cleanup import build_release_request, build_renew_
 from raftalloc.client.handles.keepalive import is_transient
 from raftalloc.client.handles.known_end import KnownEnd
 from raftalloc.client.handles.replacements import look_up, release_replacements
-from raftalloc.client.rpc.retry import long_poll_backoff, loop_time
+from raftalloc.client.rpc.long_polls import long_poll_backoff
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.values.times import to_datetime
 

@@ -1,5 +1,6 @@
 """Reliable RPCs to a replicated cluster.
 
-Start with `retry`. It picks a replica with `routing`, makes writes idempotent with `sessions`, and
-sends them through `transport`.
+Start with `retry`. It picks a replica with `routing`, and sends each attempt through `transport`.
+`session_writes` makes writes idempotent, `shedding` handles overload, and `long_polls` sends the calls
+that wait for a change.
 """

@@ -68,7 +68,7 @@ TERM_MEMORY_S: Final = 5.0
 """How long reports from earlier terms are ignored. A cluster that is created anew restarts at 1."""
 STREAM_IDLE_S: Final = 0.7
 STREAM_PROBE_TIMEOUT_S: Final = 0.3
-_RESUMABLE_STREAMS: Final = ("/Watch", "/WatchMany", "/AllocateStream")
+_RESUMABLE_STREAM: Final = "/Watch"
 _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
 
@@ -357,21 +357,7 @@ class _MonitoredTransport:
         responses = self.inner.stream(
             method, request, response_type, timeout=timeout, metadata=metadata
         )
-        return self._monitor(responses) if method.endswith(_RESUMABLE_STREAMS) else responses
-
-    def duplex(
-        self,
-        method: str,
-        requests: AsyncIterator[Message],
-        response_type: type[Response],
-        *,
-        timeout: float | None = None,
-        metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Response]:
-        responses = self.inner.duplex(
-            method, requests, response_type, timeout=timeout, metadata=metadata
-        )
-        return self._monitor(responses) if method.endswith(_RESUMABLE_STREAMS) else responses
+        return self._monitor(responses) if method.endswith(_RESUMABLE_STREAM) else responses
 
     async def close(self) -> None:
         await self._probe.disconnect(self._address)

@@ -41,7 +41,7 @@ class Members:
         self.addresses = valid
 
     def add(self, leader: str) -> None:
-        """Remember a leader, which is all that a replica before 0.4.0 announces."""
+        """Remember a leader, which a response may name before any stream has announced the members."""
         if leader not in self.addresses:
             self.replace((*self.addresses, leader))
 

@@ -65,8 +65,6 @@ class SessionPool:
         self._sessions: dict[int, _Session] = {}
         self._open_lock = asyncio.Lock()
         self._pid = os.getpid()
-        self.has_rules_4 = False
-        """Whether the cluster is known to accept acknowledgements and CloseSession."""
 
     @property
     def ids(self) -> list[int]:
@@ -104,7 +102,7 @@ class SessionPool:
         if session is None:
             return None
         first = session.next_sequence
-        acknowledged = session.oldest_unanswered() - 1 if self.has_rules_4 else 0
+        acknowledged = session.oldest_unanswered() - 1
         session.next_sequence += count
         session.in_flight[first] = None
         session.used_at = self._now()
@@ -133,8 +131,7 @@ class SessionPool:
 
         A session with a call in flight is left to expire, because a retry may need its outcome.
         """
-        is_forked_child = os.getpid() != self._pid  # The parent still uses these sessions.
-        if is_forked_child or not self.has_rules_4:
+        if os.getpid() != self._pid:  # After a fork, the parent still uses these sessions.
             return []
         idle = [
             session.session

@@ -12,7 +12,11 @@ it. Errors from gRPC itself or from a proxy have only a status code:
     DEADLINE_EXCEEDED    OutcomeUnknown
     CANCELLED, UNKNOWN   OutcomeUnknown
     INTERNAL             OutcomeUnknown (without the trailer, this is a connection error)
+    UNIMPLEMENTED        UnknownMethod
     any other            ReplicaFailed
+
+Replicas are upgraded before clients, so the client has no fallbacks. A field or method that a replica
+does not know is reported by name, with that remedy.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 import grpc
+from google.protobuf import descriptor_pool
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.errors import (
@@ -58,8 +63,6 @@ class OtherCluster(Unavailable):
 
 LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
-RULES: Final = "raftalloc-rules"
-"""The cluster's rules version. Responses to writes have it from version 4 on."""
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 RETRY_AFTER: Final = "raftalloc-retry-after-ms"
@@ -88,6 +91,11 @@ _OTHER_CLUSTER: Final = re.compile(
     r"is for (spiffe://raftalloc/\S+); use one issued for cluster ('[^']+')"
 )
 
+# A replica knows such a field only by its number, as in `terms.field 9`.
+_UNKNOWN_FIELD: Final = re.compile(r"field (\d+): is not a known field of (\S+)\Z")
+_NOT_KNOWN: Final = "is not known to the replica"
+_UPGRADE: Final = "upgrade the replicas first"
+
 # Exceptions constructed from a message alone.
 _SIMPLE_ERRORS: Final[Mapping[str, type[RaftallocError]]] = {
     "Unauthenticated": Unauthenticated,
@@ -114,8 +122,8 @@ def parse_trailers(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[s
     return {str(key): value for key, value in metadata or ()}
 
 
-def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
-    """Convert a gRPC error from the replica at `address` to a raftalloc exception."""
+def from_rpc_error(error: grpc.aio.AioRpcError, address: str, method: str) -> RaftallocError:
+    """Convert the gRPC error of a call to the replica at `address` to a raftalloc exception."""
     code = error.code()
     text = error.details() or ""
     trailing = parse_trailers(error.trailing_metadata())
@@ -143,8 +151,9 @@ def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     if code is grpc.StatusCode.UNAVAILABLE:
         unsent = any(marker in text.lower() for marker in NEVER_SENT)
         return Unavailable(message) if unsent else OutcomeUnknown(message)
-    kind = UnknownMethod if code is grpc.StatusCode.UNIMPLEMENTED else ReplicaFailed
-    return kind(f"{message} ({code.name})")
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        return UnknownMethod(f"{address}: `{method.rpartition('.')[2]}` {_NOT_KNOWN}; {_UPGRADE}")
+    return ReplicaFailed(f"{message} ({code.name})")
 
 
 def from_row_failure(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
@@ -218,7 +227,21 @@ def _build_rejected(text: str, trailing: Trailing) -> RaftallocError:
 
 def _build_invalid_request(text: str, trailing: Trailing) -> RaftallocError:
     rejection = _parse_rejection(trailing)
+    if name := _unknown_field_name(rejection):
+        return InvalidRequest(rejection.field, f"`{name}` {_NOT_KNOWN}", _UPGRADE)
     return InvalidRequest(rejection.field or "request", rejection.message or text, rejection.remedy)
+
+
+def _unknown_field_name(rejection: types_pb2.Rejection) -> str:
+    """Return the name of a field that this client knows and the replica does not, or an empty string."""
+    match = _UNKNOWN_FIELD.search(f"{rejection.field}: {rejection.message}")
+    if match is None:
+        return ""
+    try:
+        message_type = descriptor_pool.Default().FindMessageTypeByName(match[2])
+        return str(message_type.fields_by_number[int(match[1])].name)
+    except KeyError:
+        return ""
 
 
 def _build_compacted(_: str, trailing: Trailing) -> RaftallocError:
@@ -242,8 +265,3 @@ _ERROR_BUILDERS: Final[Mapping[str, Callable[[str, Trailing], RaftallocError]]] 
     "Compacted": _build_compacted,
     "NotLeader": _build_not_leader,
 }
-
-
-def is_unknown_field(error: RaftallocError) -> bool:
-    """Return whether the error's field is a path such as `field 9` or `caller.field 9`."""
-    return isinstance(error, InvalidRequest) and error.field.split(".")[-1].startswith("field ")

@@ -1,4 +1,4 @@
-"""Resumable watches, and retry helpers shared with `batching.pipeline`.
+"""Resumable watches.
 
 A failed stream resumes on another replica. It gives up after a full timeout without a response,
 regardless of the number of reconnects.
@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, TypeVar
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.client.rpc.retry import check_timeout, loop_time
+from raftalloc.client.rpc.timers import check_timeout, loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
@@ -31,21 +31,18 @@ async def watch(
     request: events_pb2.WatchRequest,
     *,
     timeout: float | None = None,
-    first_address: str = "",
     _anchor: object = None,  # Lives as long as the stream; see `Service`.
 ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
     """Yield deduplicated watch responses until closed or an error is raised.
 
     `timeout` limits the seconds spent reconnecting and defaults to the client's timeout.
-    `first_address` overrides routing for the first attempt.
     """
     resume_request = events_pb2.WatchRequest()
     resume_request.CopyFrom(request)
     seen = (0, -1)
     retry = StreamRetry(caller, timeout)
     while True:
-        address = first_address or caller.router.pick()
-        first_address = ""
+        address = caller.router.pick()
         responses = caller.router.transport(address).stream(
             method, resume_request, events_pb2.WatchResponse
         )
@@ -53,7 +50,7 @@ async def watch(
             async with closing(responses) as stream:
                 async for response in stream:
                     retry.reset()
-                    new = drop_seen_events(response, seen)
+                    new = _drop_seen_events(response, seen)
                     if new.events:
                         seen = (new.events[-1].index, new.events[-1].sequence)
                     # Entries up to response.index are complete. A partly delivered later entry must
@@ -67,7 +64,7 @@ async def watch(
             await retry.handle_failure(address, error)
 
 
-def drop_seen_events(
+def _drop_seen_events(
     response: events_pb2.WatchResponse, seen: tuple[int, int]
 ) -> events_pb2.WatchResponse:
     """Drop the events at or before the (index, sequence) position `seen`."""
@@ -102,23 +99,14 @@ class StreamRetry:
         """Record a response, so that the next failure starts a new deadline."""
         self._failures = 0
 
-    async def handle_failure(
-        self, address: str, error: RaftallocError, *, maybe_applied: bool = False
-    ) -> None:
-        """Record a failure and back off, or raise once the deadline has passed.
-
-        With `maybe_applied`, the error raised is `OutcomeUnknown`.
-        """
+    async def handle_failure(self, address: str, error: RaftallocError) -> None:
+        """Record a failure and back off, or raise it once the deadline has passed."""
         _log.debug("stream from %s failed: %s", address, error)
         if not self._failures:
             self._first_failure_at = loop_time()
         self._failures += 1
         self._caller.record_failure(address, error)
         if loop_time() - self._first_failure_at >= self._timeout_s:
-            if maybe_applied and not isinstance(error, OutcomeUnknown):
-                raise OutcomeUnknown(
-                    f"requests already sent may have been applied; last error: {error}"
-                ) from error
             raise error
         deadline = self._first_failure_at + self._timeout_s
         await self._caller.wait_to_retry(error, self._failures - 1, deadline)

@@ -49,20 +49,6 @@ class ThreadedTransport:
             self._inner.stream(method, request, response_type, timeout=timeout, metadata=metadata)
         )
 
-    def duplex(
-        self,
-        method: str,
-        requests: AsyncIterator[Message],
-        response_type: type[Response],
-        *,
-        timeout: float | None = None,
-        metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Response]:
-        pulled = _pull(requests, asyncio.get_running_loop())
-        return self._relay(
-            self._inner.duplex(method, pulled, response_type, timeout=timeout, metadata=metadata)
-        )
-
     async def close(self) -> None:
         """Do nothing: the inner transport is shared."""
 
@@ -92,18 +78,3 @@ class ThreadedTransport:
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-
-
-async def _pull(
-    requests: AsyncIterator[Message], loop: asyncio.AbstractEventLoop
-) -> AsyncGenerator[Message, None]:
-    """Yield the items of an iterator that belongs to `loop`."""
-
-    async def read() -> Message | None:
-        return await anext(requests, None)
-
-    while True:
-        request = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), loop))
-        if request is None:
-            return
-        yield request

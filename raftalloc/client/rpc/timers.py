@@ -1,6 +1,15 @@
-"""Read a timer's due time on any event loop."""
+"""Read the event loop's clock and timers, and validate timeouts."""
 
 import asyncio
+import sys
+
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.text import quote
+
+
+def loop_time() -> float:
+    """Return the running event loop's monotonic time, in seconds."""
+    return asyncio.get_running_loop().time()
 
 
 def due_time(timer: asyncio.TimerHandle) -> float:
@@ -11,3 +20,13 @@ def due_time(timer: asyncio.TimerHandle) -> float:
     if hasattr(timer, "when"):
         return timer.when()
     return asyncio.get_running_loop().time()
+
+
+def check_timeout(seconds: float) -> float:
+    """Return a positive, finite timeout, or raise `InvalidRequest`."""
+    number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
+    if not number or not 0 < seconds <= sys.float_info.max:
+        raise InvalidRequest(
+            "timeout", f"{quote(seconds)} is not a positive number of seconds", "e.g. 10.0"
+        )
+    return float(seconds)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from google.protobuf.message import Message
 
@@ -45,18 +45,3 @@ class _TracedTransport:
             return await self._inner.unary(
                 method, request, response_type, timeout=timeout, metadata=metadata
             )
-
-    def duplex(
-        self,
-        method: str,
-        requests: AsyncIterator[Message],
-        response_type: type[Response],
-        *,
-        timeout: float | None = None,
-        metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Response]:
-        """Open a stream. The replica traces each AllocateStream message under the current span."""
-        metadata = (*metadata, *self._tracer.metadata().items())
-        return self._inner.duplex(
-            method, requests, response_type, timeout=timeout, metadata=metadata
-        )

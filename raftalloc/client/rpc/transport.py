@@ -105,17 +105,6 @@ class Transport(Protocol):
     ) -> AsyncIterator[Response]:
         """Stream responses until the replica ends the call or the generator is closed."""
 
-    def duplex(
-        self,
-        method: str,
-        requests: AsyncIterator[Message],
-        response_type: type[Response],
-        *,
-        timeout: float | None = None,
-        metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Response]:
-        """Open a bidirectional stream."""
-
     async def close(self) -> None:
         """Close the transport and abort calls in flight."""
 
@@ -207,7 +196,7 @@ class GrpcTransport:
                     if error.code() is grpc.StatusCode.CANCELLED:
                         self._raise_if_abandoned(channel)
                     is_renewed = self._recover(channel, error)
-                    converted = self._convert_error(error)
+                    converted = self._convert_error(error, method)
                     # Neither error leaves an effect, so the new certificate can repeat any call.
                     if is_renewed and ping_after:  # Its caller repeats a long poll.
                         raise Unavailable(
@@ -357,7 +346,7 @@ class GrpcTransport:
         call = send(request, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             with channel:
-                while (response := await self._read(channel, call)) is not None:
+                while (response := await self._read(channel, method, call)) is not None:
                     yield response
         finally:
             call.cancel()
@@ -382,7 +371,7 @@ class GrpcTransport:
         call = send(requests, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             with channel:
-                while (response := await self._read(channel, call)) is not None:
+                while (response := await self._read(channel, method, call)) is not None:
                     yield response
         finally:
             call.cancel()
@@ -390,6 +379,7 @@ class GrpcTransport:
     async def _read(
         self,
         channel: Channel,
+        method: str,
         call: grpc.aio.UnaryStreamCall[Any, Response] | grpc.aio.StreamStreamCall[Any, Response],
     ) -> Response | None:
         """Return a stream's next response, or None at its end."""
@@ -402,7 +392,7 @@ class GrpcTransport:
             self._raise_if_abandoned(channel)
             raise
         except grpc.aio.AioRpcError as error:
-            raise self._convert_stream_error(channel, error) from error
+            raise self._convert_stream_error(channel, error, method) from error
         if self._members and channel is self._channel:
             self._open_stream(channel)
         return response
@@ -450,16 +440,16 @@ class GrpcTransport:
         return channel
 
     def _convert_stream_error(
-        self, channel: Channel, error: grpc.aio.AioRpcError
+        self, channel: Channel, error: grpc.aio.AioRpcError, method: str
     ) -> RaftallocError:
         """Report a stream that outlived its certificate as interrupted, so that it is resumed."""
         is_renewed = self._recover(channel, error)
-        converted = self._convert_error(error)
+        converted = self._convert_error(error, method)
         if is_renewed and isinstance(converted, Unauthenticated):
             return OutcomeUnknown(f"{self.address}: the stream's certificate has been replaced")
         return converted
 
-    def _convert_error(self, error: grpc.aio.AioRpcError) -> RaftallocError:
+    def _convert_error(self, error: grpc.aio.AioRpcError, method: str) -> RaftallocError:
         """Convert an RPC error. On connection failure, diagnose the TLS setup."""
         is_from_replica = ERROR in parse_trailers(error.trailing_metadata())
         is_refusal = is_from_replica and error.code() is grpc.StatusCode.UNAVAILABLE
@@ -474,7 +464,7 @@ class GrpcTransport:
                 was_closed = "socket closed" in (error.details() or "").lower()
                 untrusted.is_certain = not was_closed or self._channels.has_faulty_certificate()
                 return untrusted
-        return from_rpc_error(error, self.address)
+        return from_rpc_error(error, self.address, method)
 
 
 def _serialize(message: Message) -> bytes:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 from weakref import ref
 
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

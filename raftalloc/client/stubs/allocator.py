@@ -11,21 +11,18 @@ from typing import TYPE_CHECKING, Final, cast
 from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
-from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
-from raftalloc.client.gpu_memory import names_memory
 from raftalloc.client.rpc.idempotency import empty_idempotencies
-from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.status import UNHURRIED_DELAY_S
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
-from raftalloc.client.stubs.gpu_nodes import GpuNodes
+from raftalloc.client.stubs.gpu_memory import GpuNodes, constrains_memory, reword_rejection
 from raftalloc.client.stubs.own_releases import OwnReleases
 from raftalloc.client.stubs.services import FleetService
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterable, Callable, Sequence
+    from collections.abc import AsyncGenerator, Callable, Sequence
 
     from raftalloc.client.batching.writes import WriteBatcher
     from raftalloc.client.rpc.retry import Caller
@@ -58,7 +55,6 @@ class AllocatorService(generated.AllocatorService):
         self._lone_requests = 0
         self._open_releases = 0
         self._own_releases = OwnReleases()
-        self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
         # These calls change what an open `Notices.Follow` covers.
         self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
@@ -85,10 +81,8 @@ class AllocatorService(generated.AllocatorService):
             A response with `granted`, `queued` or `rejected` set. A rejection is not raised, and a
             queued request returns without waiting.
         """
-        if request.HasField("terms"):
-            await self._terms.check([request], timeout)
         sent = request
-        if request.gpu_memory_mib or request.constraints or request.gang:
+        if request.constraints or request.gang:
             sent = await self._gpu_nodes.resolve(request, timeout)
         if _receipt is not None:
             _receipt.request = sent
@@ -103,7 +97,7 @@ class AllocatorService(generated.AllocatorService):
                 receipts=[_receipt],
             )
         if sent is not request and response.HasField("rejected"):
-            self._gpu_nodes.reword(request, response.rejected)
+            reword_rejection(request, response.rejected)
         if response.follow_id:
             self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
@@ -140,8 +134,7 @@ class AllocatorService(generated.AllocatorService):
         _receipts: Sequence[Receipt] = (),
     ) -> allocator_pb2.AllocateBatchResponse:
         """Submit several requests in one log entry and return an outcome for each."""
-        await self._terms.check(request.requests, timeout)
-        if any(map(names_memory, request.requests)):
+        if any(map(constrains_memory, request.requests)):
             resolved = await asyncio.gather(
                 *(self._gpu_nodes.resolve(each, timeout) for each in request.requests)
             )
@@ -175,11 +168,9 @@ class AllocatorService(generated.AllocatorService):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
-        if any(each.gpu_memory_mib for each in packed.forms):
-            resolve = self._gpu_nodes.resolve_size
-            forms = await asyncio.gather(*(resolve(each, timeout) for each in packed.forms))
-            for form, resolved in zip(packed.forms, forms, strict=True):
-                form.CopyFrom(resolved)
+        for form in packed.forms:
+            if form.gpu_memory_mib and constrains_memory(form):
+                form.CopyFrom(await self._gpu_nodes.resolve(form, timeout))
         response = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.AllocateResponse | RaftallocError]",
@@ -214,7 +205,6 @@ class AllocatorService(generated.AllocatorService):
 
         Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
         """
-        await self._terms.check(request.forms, timeout)
         return await self._caller.write(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout
         )
@@ -342,51 +332,14 @@ class AllocatorService(generated.AllocatorService):
         self, request: allocator_pb2.ExplainRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ExplainResponse:
         """Explain why a request is pending, or evaluate one without submitting it."""
-        await self._terms.check([request.request], timeout)
         sent = request
-        if names_memory(request.request):
+        if constrains_memory(request.request):
             sent = copy.copy(request)
             sent.request.CopyFrom(await self._gpu_nodes.resolve(request.request, timeout))
         response = await self._read("Explain", sent, allocator_pb2.ExplainResponse, timeout=timeout)
         if sent is not request and response.HasField("never"):
-            self._gpu_nodes.reword(request.request, response.never)
+            reword_rejection(request.request, response.never)
         return response
-
-    def allocate_stream(
-        self,
-        requests: AsyncIterable[allocator_pb2.AllocateRequest],
-        *,
-        timeout: float | None = None,
-    ) -> AsyncGenerator[allocator_pb2.AllocateResponse, None]:
-        """Pipeline allocation requests over a stream that survives failover.
-
-        Args:
-            requests: Requests to send. Those that are ready together are batched.
-            timeout: Seconds to keep reconnecting without a response.
-
-        Yields:
-            One response per request, in order.
-
-        Raises:
-            OutcomeUnknown: The stream failed and outstanding requests may have been applied.
-        """
-        method = self._method("AllocateStream")
-        checked = self._terms.check_stream(requests, timeout, self._gpu_nodes.resolve_size)
-        return allocate_stream(self._caller, method, checked, timeout=timeout, _anchor=self._anchor)
-
-    def apply_stream(
-        self,
-        requests: AsyncIterable[allocator_pb2.ApplyRequest],
-        *,
-        timeout: float | None = None,
-    ) -> AsyncGenerator[allocator_pb2.ApplyResponse, None]:
-        """Pipeline `apply` batches over a stream, for the highest throughput.
-
-        Yields one response per batch, in order. Timeouts and failover work as in `allocate_stream`.
-        """
-        method = self._method("AllocateStream")
-        checked = self._terms.check_batch_stream(requests, timeout)
-        return apply_stream(self._caller, method, checked, timeout=timeout, _anchor=self._anchor)
 
     async def list_all(
         self, request: allocator_pb2.ListRequest, *, stale: bool = False

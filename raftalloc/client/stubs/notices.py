@@ -44,10 +44,9 @@ class NoticesService(generated.NoticesService):
         self, request: notices_pb2.WaitForGrantRequest, *, urgent: bool = False
     ) -> notices_pb2.WaitForGrantResponse:
         """Wait until no member of a request is pending, for at most `request.wait_ms`."""
-        sessions = self._caller.sessions
-        if sessions.has_rules_4 and sessions.ids:  # An older replica would reject the field.
+        if session_ids := self._caller.sessions.ids:
             original = request
-            request = notices_pb2.WaitForGrantRequest(session=sessions.ids[0])
+            request = notices_pb2.WaitForGrantRequest(session=session_ids[0])
             request.MergeFrom(original)
         method = self._method("WaitForGrant")
         wait = request.wait_ms / 1000

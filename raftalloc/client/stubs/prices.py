@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.prices import Price, merge_prices, to_price_list
-from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -62,8 +61,7 @@ async def rewrite_prices(
         except RaftallocError as error:
             attempts += 1
             is_conflict = isinstance(error, Rejected) and error.code == "PRICES_CHANGED"
-            has_older_leader = stored.digest and is_unknown_field(error)  # during an upgrade
-            if not (is_conflict or has_older_leader) or attempts == ATTEMPTS_MAX:
+            if not is_conflict or attempts == ATTEMPTS_MAX:
                 raise
         else:
             return request.prices

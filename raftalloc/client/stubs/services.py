@@ -13,14 +13,11 @@ from raftalloc.api.v1 import (
     rollups_pb2,
     simulation_pb2,
 )
-from raftalloc.client.batching.watch_mux import WatchMultiplexer
-from raftalloc.client.gpu_memory import names_memory
-from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.streams import watch
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, background_delay
-from raftalloc.client.stubs.gpu_nodes import GpuNodes
+from raftalloc.client.stubs.gpu_memory import GpuNodes, constrains_memory
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -247,7 +244,6 @@ class SimulationService(generated.SimulationService):
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
-        self._terms = TermsCheck(caller)
         self._gpu_nodes = GpuNodes(caller, FleetService(caller).list_all_nodes)
 
     async def what_if(
@@ -260,10 +256,9 @@ class SimulationService(generated.SimulationService):
             Compacted: The starting state is no longer retained.
         """
         seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
-        await self._terms.check((step.allocate for step in request.steps), seconds)
         request = copy.copy(request)
         for step in request.steps:
-            if names_memory(step.allocate):
+            if constrains_memory(step.allocate):
                 step.allocate.CopyFrom(await self._gpu_nodes.resolve(step.allocate, seconds))
         return await self._caller.call_replica(
             "",
@@ -277,20 +272,6 @@ class SimulationService(generated.SimulationService):
 
 class EventsService(generated.EventsService):
     """The append-only event log. See `Client` for common arguments and errors."""
-
-    def __init__(self, caller: Caller, *, shares: bool = True) -> None:
-        """Multiplex watches if `shares` is set. In-process watches do not need it."""
-        super().__init__(caller)
-        self._multiplexer: WatchMultiplexer | None = None
-        if shares:
-            self._multiplexer = WatchMultiplexer(
-                caller, single_method=self._method("Watch"), shared_method=self._method("WatchMany")
-            )
-
-    async def close(self) -> None:
-        """Close the shared watch streams."""
-        if self._multiplexer is not None:
-            await self._multiplexer.close()
 
     async def read(
         self,
@@ -343,7 +324,7 @@ class EventsService(generated.EventsService):
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
         """Stream events in order and exactly once, resuming after failover.
 
-        A client's watches share a stream, even if their filters differ.
+        Each watch has a stream of its own, which counts against the replica's `limits.watchers`.
 
         Args:
             request: Start index and filter. Defaults to all new events.
@@ -355,13 +336,10 @@ class EventsService(generated.EventsService):
         Raises:
             Compacted: The start index is no longer retained.
         """
-        watch_request = request or events_pb2.WatchRequest()
-        if self._multiplexer is not None:
-            return self._multiplexer.watch(watch_request, timeout=timeout, _anchor=self._anchor)
         return watch(
             self._caller,
             self._method("Watch"),
-            watch_request,
+            request or events_pb2.WatchRequest(),
             timeout=timeout,
             _anchor=self._anchor,
         )

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import copy
 import os
-from typing import Final
 
 from raftalloc.api.v1 import throttle_pb2
-from raftalloc.client.rpc.newer_terms import TermsCheck
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.client.stubs import generated
-
-_MODEL_RATES_RULES: Final = 5
 
 
 class ThrottleService(generated.ThrottleService):
@@ -21,15 +18,10 @@ class ThrottleService(generated.ThrottleService):
         super().__init__(caller)
         self.credentials_id = credentials_id
         """Equal among the clients of this process that have the same token and certificate."""
-        self._terms = TermsCheck(caller)
 
     def is_outage(self, waited_s: float) -> bool:
         """Return whether the client's failures explain a reply that is this late."""
         return self._caller.outages.explains_wait(waited_s)
-
-    async def has_model_rates(self, timeout: float) -> bool:
-        """Return whether the cluster lowers a single model's rate after a 429."""
-        return await self._terms.has_rules(_MODEL_RATES_RULES, timeout)
 
     async def acquire(
         self, request: throttle_pb2.AcquireRequest, *, timeout: float | None = None
@@ -69,7 +61,7 @@ class ThrottleService(generated.ThrottleService):
         self, request: throttle_pb2.AwaitTurnRequest, *, timeout: float | None = None
     ) -> throttle_pb2.AwaitTurnResponse:
         """Wait until a sleeping holder should request tokens. `timeout` bounds an outage, not the wait."""
-        return await self._caller.long_poll(
+        return await self._caller.long_polls.poll(
             self._method("AwaitTurn"),
             request,
             throttle_pb2.AwaitTurnResponse,

@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.loop_thread import closed_error
-from raftalloc.client.rpc.status import is_unknown_field
-from raftalloc.client.throttle import downgrade
 from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.state import (
@@ -26,7 +24,7 @@ from raftalloc.client.throttle.state import (
     LimiterState,
 )
 from raftalloc.client.throttle.waiters import Source
-from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
+from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -75,7 +73,6 @@ class Driver:
         self._reminder: asyncio.Task[None] | None = None
         self._is_woken = False
         self._is_closed = False
-        self._downgraded_until = -math.inf
         _drivers[id(self)] = self
 
     @property
@@ -232,25 +229,8 @@ class Driver:
 
     async def _send(self, request: throttle_pb2.DrawRequest) -> throttle_pb2.DrawResponse:
         timeout = TOKEN_REQUEST_TIMEOUT_S if self._is_closed else TOKEN_REQUEST_DEADLINE_S
-        if self.state.assumes_model:
-            # Older rules would only pause the model. A 429 for the whole limit also lowers the rate.
-            with contextlib.suppress(RaftallocError):
-                if not await self.service.has_model_rates(TOKEN_REQUEST_TIMEOUT_S):
-                    request.feedback.ClearField("scope")
-        if clock() >= self._downgraded_until:
-            delay = BACKGROUND_DELAY_S if self.state.is_background and not self._is_closed else 0
-            try:
-                return await self.service.draw(request, timeout=timeout, delay=delay)
-            except RaftallocError as error:
-                if not is_unknown_field(error):
-                    raise
-            self._downgraded_until = clock() + downgrade.RETRY_S
-        downgrade.downgrade(request)
-        try:
-            return await self.service.draw(request, timeout=timeout)
-        except InvalidRequest:
-            self._downgraded_until = -math.inf  # An upgraded server may require the fields.
-            raise
+        delay = BACKGROUND_DELAY_S if self.state.is_background and not self._is_closed else 0
+        return await self.service.draw(request, timeout=timeout, delay=delay)
 
     async def _await_turn(self) -> None:
         leave_trace()

@@ -12,8 +12,6 @@ from raftalloc.api.v1 import throttle_pb2
 PAUSE_S: Final = 1.0
 PAUSE_S_MAX: Final = 3600.0
 REASON_BYTES_MAX: Final = 256
-UNNAMED_MODEL: Final = "HTTP 429 that names no model"
-"""The reason for a 429 whose scope is `MODEL` only because of its provider's rules."""
 
 
 class CallOutcome(Enum):
@@ -65,7 +63,6 @@ class Feedback:
     paused_until: float = -math.inf
     billing_error: str = ""
     scope: ErrorScope = LIMIT
-    assumes_model: bool = False
     remaining: dict[str, int] = field(default_factory=dict)
     remaining_at: float = -math.inf
 
@@ -86,7 +83,6 @@ class Feedback:
             self.paused_until = max(self.paused_until, now + retry_after)
         if self.halts_until > halted_until:
             self.scope = scope
-            self.assumes_model = reason == UNNAMED_MODEL
 
     @property
     def halts_until(self) -> float:
@@ -97,7 +93,6 @@ class Feedback:
         """Take back the parts of an unconfirmed report that are safe to apply twice."""
         if lost.halts_until > self.halts_until:
             self.scope = lost.scope
-            self.assumes_model = lost.assumes_model
         self.billing_error = self.billing_error or lost.billing_error
         if lost.paused_until > now:
             self.rate_limited += lost.rate_limited

@@ -181,7 +181,7 @@ class RateLimiter(_Limiter):
     ) -> Callable[[], CallPricing | None]:
         """Return a function for the cluster's latest word on how it prices a model's calls.
 
-        That is None before rules version 4, or if the cluster has not been reached. An outage is
+        That is None if the cluster has not been reached. An outage is
         waited out for up to `timeout`, as in `acquire`.
         """
         driver = self._driver_for(model)

@@ -23,7 +23,7 @@ class Meter:
         guard: A call may start unless `(ceiling - admitted - estimate) & guard`. 0 without a budget.
         is_recorded: Whether the cluster keeps bills.
         need: The estimate that the latest token request had to cover.
-        pricing: How the cluster prices calls. None before rules version 4.
+        pricing: How the cluster prices calls. None until a reply has said so.
         knows_pricing: Whether `pricing` is from a reply, and has not been doubted since.
         takes_cost: Whether bills should carry the costs of calls.
         slack: The part of the running calls' estimates that they have not yet incurred.

@@ -151,8 +151,7 @@ class Permit:
     def report_progress(self, usage: TokenUsage) -> None:
         """Report what the running call has used so far. This does no I/O.
 
-        If this process dies, the call is billed this usage instead of its whole estimate. A cluster
-        before rules version 4 ignores it.
+        If this process dies, the call is billed this usage instead of its whole estimate.
 
         Raises:
             InvalidRequest: `usage` is not a `TokenUsage`.

@@ -147,11 +147,6 @@ class LimiterState:
         return self._refusal is not None and self._refusal.sleeper is not None
 
     @property
-    def assumes_model(self) -> bool:
-        """Whether the outstanding token request confines a 429 to a model that the error did not name."""
-        return self._outstanding is not None and self._outstanding.feedback.assumes_model
-
-    @property
     def _is_down(self) -> bool:
         """Whether the last token request to end has failed. Until then, the cluster may only be slow."""
         return self._outage is not None and self._outage.has_failed

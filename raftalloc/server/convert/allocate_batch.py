@@ -5,24 +5,17 @@ module translates between them as bytes, without a message object per row:
 
     requests -> `parse` -> commands -> (decided) -> ApplyResponse -> `build_response` -> responses
 
-That is possible because concatenating serialized protobuf messages merges their fields (Protocol
-Buffers, "Encoding", Last One Wins):
+The byte-level steps are in `batch_splicing`.
 
-    request  = form + idempotency field    The *form* is the body, which many rows may share.
-    response = prefix + suffix             The *prefix* has the grant's ID, token and deadlines.
-                                           The *suffix* depends only on the form and the placement.
-
-A batch that is very small or does not fit this scheme, such as one with idempotency keys or an
+A batch that is very small or cannot be spliced, such as one with idempotency keys or an
 invalid request, is parsed row by row instead. Both ways give the same commands.
 """
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
-from itertools import pairwise
 from operator import concat
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -31,15 +24,12 @@ from raftalloc.api.v1.allocator_pb2 import (
     AllocateBatchRequest,
     AllocateResponse,
     ApplyResponse,
-    Granted,
 )
-from raftalloc.api.v1.types_pb2 import Allocation, Rejection
+from raftalloc.api.v1.types_pb2 import Rejection
 from raftalloc.client.batching import columns
 from raftalloc.core import work
-from raftalloc.core.columnar import varints
-from raftalloc.core.columnar.columns import broadcast
 from raftalloc.errors import Forbidden
-from raftalloc.server.convert import batch_request
+from raftalloc.server.convert import batch_request, batch_splicing
 from raftalloc.server.item_counts import BATCH_MAX
 from raftalloc.server.rpc import parse_message
 from raftalloc.server.status import OVERLOADED
@@ -50,35 +40,9 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Allocate
     from raftalloc.server.convert.batch_request import Check
     from raftalloc.server.convert.request_cache import RequestCache
-
-_VARINT: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
-_IDEMPOTENCY: Final = re.compile(
-    rb"\x7a([\x04-\x21])(\x08%s\x10%s(?:\x20%s)?)\Z" % ((_VARINT,) * 3)
-)
-"""Matches a trailing `idempotency {session, sequence, acknowledged}`, the last field of a simple request.
-
-In order: the field's tag (0x7a), its length, and each tag (0x08, 0x10, 0x20) with its varint.
-For example, `7a 04 08 05 10 01` is session 5 and sequence 1, with no acknowledgement.
-"""
-_IDEMPOTENCY_BYTES_MAX: Final = 35
-"""The tag, the length, and three fields of a tag and up to 10 bytes each."""
-_LENGTH_DELIMITED: Final = 2
-"""Wire type of a nested message. Varints have wire type 0."""
-_COLUMNS: Final = {
-    Allocation.ID_FIELD_NUMBER: "allocation_id",
-    Allocation.REQUEST_ID_FIELD_NUMBER: "allocation_id",
-    Allocation.FENCING_TOKEN_FIELD_NUMBER: "fencing_token",
-    Allocation.EXPIRES_MS_FIELD_NUMBER: "expires_ms",
-    Allocation.ENDS_MS_FIELD_NUMBER: "ends_ms",
-}
-"""Maps each per-grant field number to its ApplyResponse column.
-
-A single grant has the ID of its request, so two fields share a column.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,38 +94,9 @@ def _parse_columnar(
     if not 0 < len(requests) <= BATCH_MAX:
         return None
     work.spend(2 * len(requests))
-    bodies, sessions, sequences, acknowledged = zip(
-        *map(_split_idempotency, requests[:]), strict=True
-    )
-    index_by_form = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
-    form_by_row = list(map(index_by_form.__getitem__, bodies))
-    # A packed column is its varints back to back. The `form` column counts from 1.
-    apply_request = unparsed.ApplyRequest(
-        forms=list(index_by_form),
-        form=[varints.write(np.array(form_by_row) + 1)],
-        session=[b"".join(sessions)],
-        sequence=[b"".join(sequences)],
-        acknowledged=[b"".join(acknowledged)],
-    )
+    apply_request, forms, form_by_row = batch_splicing.to_columns(requests)
     rows = batch_request.parse_columnar(apply_request, principal, cache, check)
-    return None if rows is None else ParsedRequests(rows, list(index_by_form), form_by_row)
-
-
-def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes, bytes]:
-    """Split a request into its body and its session, sequence and acknowledgement varints.
-
-    A missing number becomes the varint 0. Without a trailing idempotency field, the body is the
-    whole request.
-
-    If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
-    to parse, so a false match is safe.
-    """
-    match = _IDEMPOTENCY.search(data, len(data) - _IDEMPOTENCY_BYTES_MAX)
-    if match is not None:
-        length, fields, session, sequence, acknowledged = match.groups(b"\0")
-        if length[0] == len(fields):
-            return data[: match.start()], session, sequence, acknowledged
-    return data, b"\0", b"\0", b"\0"
+    return None if rows is None else ParsedRequests(rows, forms, form_by_row)
 
 
 def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
@@ -174,7 +109,9 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
     ]
     suffix_sizes = np.array(list(map(len, suffixes)))
     # Encoding copies all of `applied`, whose size an array's members dominate.
-    prefixes = _encode_prefixes(applied, suffix_sizes) if suffix_sizes.any() else suffixes
+    prefixes = (
+        batch_splicing.encode_prefixes(applied, suffix_sizes) if suffix_sizes.any() else suffixes
+    )
     responses = list(map(concat, prefixes, suffixes))
     for other in applied.others:
         work.spend(3 + 2 * len(other.allocate.granted.allocations))
@@ -185,38 +122,3 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
             response = AllocateResponse(rejected=rejection)
         responses[other.row] = response.SerializeToString()
     return unparsed.BatchResponse(responses=responses, index=applied.index)
-
-
-def _encode_prefixes(applied: ApplyResponse, suffix_sizes: Column) -> list[bytes]:
-    """Encode each AllocateResponse up to its suffix, whose length is in `suffix_sizes`.
-
-    A response is `index, granted {allocations {..., fencing_token, request_id, id, SUFFIX}}`. Every
-    tag, length and value before the suffix is a varint, so all prefixes form one matrix of integers,
-    which one call encodes. Each response is a row of (tag, value) pairs:
-
-        index    granted     allocations    ...    id
-        tag 9    tag LENGTH  tag LENGTH     ...    tag 41
-
-    It is built from right to left, because a nested message starts with the length of what follows.
-    """
-    row_count = len(suffix_sizes)
-    packed_columns = unparsed.as_type(unparsed.ApplyResponse, applied)
-    sizes_so_far = suffix_sizes.copy()  # In bytes, per response.
-    matrix_columns: list[Column] = []
-
-    def prepend(tag: int, values: Column) -> None:
-        tags = broadcast(tag, row_count)
-        # `values` may be `sizes_so_far`, which changes next.
-        matrix_columns[:0] = tags, values.copy()
-        sizes_so_far[:] += varints.sizes(tags[:1]) + varints.sizes(values)
-
-    # A tag is the field number followed by three bits for the wire type.
-    for field_number, name in _COLUMNS.items():
-        for data in getattr(packed_columns, name):  # Empty for a column of zeros.
-            prepend(field_number << 3, varints.read(data))
-    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes_so_far)
-    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes_so_far)
-    prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, broadcast(applied.index, row_count))
-    encoded = varints.write(np.stack(matrix_columns, axis=1).reshape(-1))
-    prefix_ends = (sizes_so_far - suffix_sizes).cumsum().tolist()
-    return [encoded[start:end] for start, end in pairwise([0, *prefix_ends])]

@@ -6,8 +6,9 @@ import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
 from raftalloc.client.batching.writes import WriteBatcher
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import (
     OutcomeUnknown,
 )

@@ -10,7 +10,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.reads import ReadBatcher
 from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX
-from raftalloc.errors import InvalidRequest, Unavailable
+from raftalloc.errors import Unavailable
 
 if TYPE_CHECKING:
     from tests.conftest import Run
@@ -27,7 +27,6 @@ class Replica:
         self.unblocked = asyncio.Event()
         self.unblocked.set()
         self.error: Exception | None = None
-        self.supports_batches = True
         self.cancelled: list[list[int]] = []
 
     async def get(self, request: allocator_pb2.GetRequest) -> allocator_pb2.GetResponse:
@@ -41,8 +40,6 @@ class Replica:
             raise self.error
         if not request.ids:
             return allocator_pb2.GetResponse(allocation=allocation(request.id))
-        if not self.supports_batches:
-            raise InvalidRequest("field 2", "is not known")
         columns = allocator_pb2.AllocationColumns(
             id=request.ids,
             holding=[int(number < ENDED) for number in request.ids],
@@ -110,18 +107,6 @@ def test_error_fails_the_whole_batch_but_not_later_reads(run: Run):
             assert errors == [replica.error] * len(ids)
         replica.error = None
         assert await results(start_reads(batcher, 1, 2)) == [allocation(1), allocation(2)]
-
-    run(scenario())
-
-
-def test_older_replica_gets_individual_reads(run: Run):
-    async def scenario() -> None:
-        replica = Replica()
-        replica.supports_batches = False
-        batcher = ReadBatcher(replica.get)
-        for _ in range(2):
-            assert await results(start_reads(batcher, 1, 2)) == [allocation(1), allocation(2)]
-        assert replica.received == [[1, 2], [1], [2], [1], [2]]
 
     run(scenario())
 

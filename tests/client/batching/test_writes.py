@@ -9,7 +9,6 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.client import Client
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -268,23 +267,6 @@ def test_queued_calls_are_sent_after_an_internal_error(tmp_path: Path, run: Run)
                 allocator_pb2.AllocateResponse,
             }
             assert len(granted) == 500
-
-    run(scenario())
-
-
-def test_older_replica_gets_individual_calls(tmp_path: Path, run: Run):
-    async def scenario() -> None:
-        async with embedded_transport(tmp_path) as transport:
-            await register(transport)
-            recorder, batcher = await with_batching(transport)
-            recorder.errors = [UnknownMethod("there is no Apply")] * 9
-            for sent in (["Apply", "Allocate", "Allocate"], ["Allocate", "Allocate"]):
-                recorder.sent.clear()
-                responses = await asyncio.gather(
-                    *(call_rpc(batcher, "Allocator/Allocate", allocate_request()) for _ in range(2))
-                )
-                assert all(response.HasField("granted") for response in responses)
-                assert recorder.names == sent
 
     run(scenario())
 

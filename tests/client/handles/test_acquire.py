@@ -3,39 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, notices_pb2, types_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.acquire import Acquirer
 from raftalloc.client.handles.rollback import Rollbacks
-from raftalloc.client.rpc.status import UnknownMethod
-from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected
+from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import Sequence
 
     from tests.conftest import Run
 
 NO_CAPACITY = types_pb2.Rejection(code="NO_CAPACITY", message="nothing free", numbers={"free": 0})
+
+Reply = notices_pb2.WaitForGrantResponse
 
 
 def allocation(number: int) -> types_pb2.Allocation:
     return types_pb2.Allocation(id=number, request_id=10, agent_id="a", fencing_token=number)
 
 
-def event(kind: str, subject: int, index: int, request_id: int = 10) -> events_pb2.Event:
-    detail = json.dumps({"request_id": request_id})
-    return events_pb2.Event(type=kind, subject=subject, index=index, detail_json=detail)
-
-
 class FakeCluster:
-    """An older replica that queues request 10, and then delivers the given events or errors."""
+    """A replica that queues request 10, and answers its long polls with the given replies or errors."""
 
-    def __init__(self, *updates: events_pb2.Event | RaftallocError, waiting: int = 1) -> None:
+    def __init__(self, *updates: Reply | RaftallocError, waiting: int = 1) -> None:
         queued = allocator_pb2.Queued(
             request_id=10, waiting_count=waiting, position=1, why=NO_CAPACITY
         )
@@ -44,12 +39,11 @@ class FakeCluster:
         self.live: list[types_pb2.Allocation] = []
         self.on_cancel: RaftallocError | None = None
         self.calls: list[str] = []
-        self.watched_from: list[int] = []
         self.released: list[int] = []
         self.unblocked = asyncio.Event()
         self.unblocked.set()
         self.received = asyncio.Event()
-        self.watching = asyncio.Event()
+        self.polling = asyncio.Event()
 
     async def unary(
         self,
@@ -61,8 +55,6 @@ class FakeCluster:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Any, dict[str, str | bytes]]:
         name = method.rpartition("/")[2]
-        if name == "WaitForGrant":
-            raise UnknownMethod(name)
         self.calls.append(name)
         return await getattr(self, name)(request), {}
 
@@ -89,20 +81,15 @@ class FakeCluster:
         self.released.append(request.allocation_id)
         return allocator_pb2.ReleaseResponse()
 
-    async def stream(
-        self, method: str, request: Any, response_type: type[Any], **options: Any
-    ) -> AsyncIterator[Any]:
-        self.watched_from.append(request.from_index)
-        self.watching.set()
-        while self.updates:
-            update = self.updates.pop(0)
-            if isinstance(update, RaftallocError):
-                raise update
-            yield events_pb2.WatchResponse(events=[update], index=update.index)
-        await asyncio.sleep(60)
-
-    def duplex(self, *arguments: Any, **options: Any) -> Any:
-        raise NotImplementedError
+    async def WaitForGrant(self, request: Any) -> Any:  # noqa: N802
+        assert request.request_id == 10
+        self.polling.set()
+        if not self.updates:
+            await asyncio.Event().wait()
+        update = self.updates.pop(0)
+        if isinstance(update, RaftallocError):
+            raise update
+        return update
 
     async def close(self) -> None:
         """Nothing is open."""
@@ -124,36 +111,30 @@ def acquire(run: Run, cluster: FakeCluster, message: allocator_pb2.AllocateReque
     return run(scenario())
 
 
-@pytest.mark.parametrize("index", [5, 8])
-def test_grant_ends_the_wait_even_in_the_queueing_entry(run: Run, index: int) -> None:
-    cluster = FakeCluster(event("Granted", 10, index))
-    cluster.live = [allocation(10)]
+def test_grant_ends_the_wait_without_a_listing(run: Run) -> None:
+    cluster = FakeCluster(Reply(allocations=[allocation(10)]))
     decision = acquire(run, cluster, request())
     assert [each.id for each in decision.allocations] == [10]
     assert decision.refusal is None
-    assert "Cancel" not in cluster.calls
-    assert cluster.watched_from == [5]
+    assert cluster.calls == ["OpenSession", "Allocate", "WaitForGrant"]
 
 
-def test_grants_of_other_requests_are_ignored(run: Run) -> None:
-    cluster = FakeCluster(
-        event("Granted", 99, 6, request_id=99), event("Withdrawn", 99, 7, request_id=99)
-    )
-    decision = acquire(run, cluster, request(wait_ms=100))
+def test_request_that_stays_pending_is_withdrawn_at_its_timeout(run: Run) -> None:
+    cluster = FakeCluster(Reply(pending=True))
+    decision = acquire(run, cluster, request(wait_ms=200))
     assert not decision.allocations
-    assert "Cancel" in cluster.calls
+    assert cluster.calls[2:5] == ["WaitForGrant", "WaitForGrant", "Cancel"]
 
 
 def test_withdrawn_request_reports_its_blocker(run: Run) -> None:
-    decision = acquire(run, FakeCluster(event("Withdrawn", 10, 7)), request())
+    decision = acquire(run, FakeCluster(Reply()), request())
     assert decision.refusal.code == "NO_CAPACITY"
     assert decision.refusal.numbers == {"free": 0}
     assert "from position 1: nothing free" in decision.refusal.message
 
 
-def test_array_waits_for_each_member_once(run: Run) -> None:
-    duplicate = event("Granted", 11, 7)
-    cluster = FakeCluster(event("Granted", 10, 5), event("Granted", 11, 6), duplicate, waiting=2)
+def test_array_keeps_the_members_granted_before_its_timeout(run: Run) -> None:
+    cluster = FakeCluster(waiting=2)
     cluster.response = allocator_pb2.AllocateResponse(
         granted=allocator_pb2.Granted(allocations=[allocation(10)], queued=cluster.response.queued),
         index=5,
@@ -172,12 +153,14 @@ def test_grant_that_races_with_the_timeout_is_kept(run: Run) -> None:
     assert acquire(run, cluster, request(wait_ms=50)).refusal is None
 
 
-@pytest.mark.parametrize("fault", [Compacted(5, 40), OutcomeUnknown("broken")])
-def test_failed_watch_is_restarted(run: Run, fault: RaftallocError) -> None:
-    cluster = FakeCluster(fault, event("Granted", 10, 41))
-    cluster.live = [allocation(10)]
+@pytest.mark.parametrize("fault", [Unavailable("gone"), OutcomeUnknown("broken")])
+def test_failed_poll_is_repeated(
+    run: Run, monkeypatch: pytest.MonkeyPatch, fault: RaftallocError
+) -> None:
+    monkeypatch.setattr("raftalloc.client.rpc.long_polls.LONG_POLL_BACKOFF_S", 0)
+    cluster = FakeCluster(fault, Reply(allocations=[allocation(10)]))
     assert acquire(run, cluster, request()).refusal is None
-    assert cluster.watched_from == [5, 40 if isinstance(fault, Compacted) else 5]
+    assert cluster.calls.count("WaitForGrant") == 2
 
 
 def test_cancellation_before_the_response_releases_the_grant(run: Run) -> None:
@@ -204,7 +187,7 @@ def test_withdrawing_the_only_member_needs_no_listing(run: Run) -> None:
     async def scenario() -> None:
         cluster = FakeCluster()
         task = asyncio.create_task(build_acquirer(cluster).acquire(request()))
-        await cluster.watching.wait()
+        await cluster.polling.wait()
         task.cancel()
         await asyncio.wait([task])
         assert cluster.calls[-1] == "Cancel"
@@ -223,7 +206,7 @@ def test_cancellation_while_queued_withdraws_and_releases(run: Run, count, on_ca
         cluster.live = [allocation(10)]
         cluster.on_cancel = on_cancel
         task = asyncio.create_task(build_acquirer(cluster).acquire(request(count=count)))
-        await cluster.watching.wait()
+        await cluster.polling.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

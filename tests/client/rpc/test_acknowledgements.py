@@ -1,27 +1,21 @@
-"""Clients acknowledge outcomes and close their sessions, unless the cluster is too old for that."""
+"""Clients acknowledge outcomes and close their sessions."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.batching.columns import pack
 from raftalloc.client.client import Client
-from raftalloc.client.rpc import retry
-from raftalloc.core.codec.entries import decode_entry
+from raftalloc.client.rpc import session_writes
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, ReplicaFailed
 from raftalloc.server.embedded import open_embedded
-from raftalloc.server.wiring import components
-from raftalloc.service.leader.proposer import Proposer
 from tests.client.batching.support import RecordingTransport
 from tests.server.support.calls import allocate_request, call_rpc, register
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
 
 REQUEST = allocate_request(resources={"cpu": 1})
 
@@ -32,7 +26,6 @@ class Cluster(RecordingTransport):
     def __init__(self, replica: Any) -> None:
         super().__init__(replica.transport)
         self.sessions = replica._replica._engine.state.sessions
-        self.duplex = replica.transport.duplex
         self.intercept: Any = lambda name, request, send: send()
 
     async def unary(self, method: str, request: Any, response_type: Any, **options: Any) -> Any:
@@ -59,16 +52,6 @@ def with_cluster(tmp_path, run):
     return lambda scenario: run(open_and_run(scenario))
 
 
-async def feed(items: Iterable[Any]) -> AsyncIterator[Any]:
-    for item in items:
-        yield item
-
-
-async def drain(responses: AsyncIterator[Any]) -> None:
-    async for _ in responses:
-        pass
-
-
 WRITE_PATHS = {
     "allocate": (1, lambda client: client.allocator.allocate(REQUEST)),
     "cordon": (1, lambda client: client.fleet.cordon(fleet_pb2.CordonRequest(node_id="n1"))),
@@ -79,11 +62,6 @@ WRITE_PATHS = {
         lambda client: client.allocator.allocate_batch(
             allocator_pb2.AllocateBatchRequest(requests=[REQUEST] * 20)
         ),
-    ),
-    "stream": (20, lambda client: drain(client.allocator.allocate_stream(feed([REQUEST] * 20)))),
-    "apply stream": (
-        20,
-        lambda client: drain(client.allocator.apply_stream(feed([pack([REQUEST] * 20)]))),
     ),
 }
 
@@ -149,61 +127,6 @@ def test_abandoned_call_is_rejected_if_it_arrives_after_the_next(with_cluster):
     with_cluster(scenario)
 
 
-def test_client_acknowledges_once_the_rules_are_raised(with_cluster, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", 3)
-
-    async def scenario(cluster, client):
-        for _ in range(3):
-            await client.allocator.allocate(REQUEST)
-        assert cluster.sent[-1][1].idempotency.acknowledged == 0
-        await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=4))
-        for _ in range(2):
-            await client.allocator.allocate(REQUEST)
-        assert cluster.sessions.outcomes_count() == 1
-
-    with_cluster(scenario)
-
-
-def test_nothing_new_reaches_the_log_under_older_rules(with_cluster, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", 3)
-    origins, propose = [], Proposer._propose
-
-    def record(self, data):
-        origins.extend(envelope.origin for envelope in decode_entry(data).envelopes)
-        return propose(self, data)
-
-    monkeypatch.setattr(Proposer, "_propose", record)
-
-    async def scenario(cluster, client):
-        client._caller.sessions.has_rules_4 = True
-        for _, write in WRITE_PATHS.values():
-            await write(client)
-        await client.close()
-        assert "CloseSession" in cluster.names
-        assert (
-            await call_rpc(cluster, "Admin/Status", admin_pb2.StatusRequest())
-        ).rules_version == 3
-
-    with_cluster(scenario)
-    assert any(origin.sequence > 1 for origin in origins)
-    assert not any(origin.acknowledged for origin in origins)
-
-
-def test_client_stops_acknowledging_after_a_restore_onto_an_older_release(with_cluster):
-    async def older_server(name, request, send):
-        if request.idempotency.acknowledged:
-            raise InvalidRequest("field 4", "is not a known field", "upgrade the server")
-        response, _ = await send()
-        return response, {}
-
-    async def scenario(cluster, client):
-        await client.allocator.allocate(REQUEST)
-        cluster.intercept = older_server
-        assert (await client.allocator.allocate(REQUEST)).HasField("granted")
-
-    with_cluster(scenario)
-
-
 @pytest.mark.parametrize(("sequence", "acknowledged"), [(3, 3), (3, -1), (0, 1)])
 @pytest.mark.parametrize("rows", [1, 20])
 def test_invalid_acknowledgement_names_its_field(with_cluster, sequence, acknowledged, rows):
@@ -225,7 +148,7 @@ def test_invalid_acknowledgement_names_its_field(with_cluster, sequence, acknowl
 
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 def test_close_succeeds_although_the_session_cannot_be_closed(with_cluster, monkeypatch, fault):
-    monkeypatch.setattr(retry, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(session_writes, "CLOSE_TIMEOUT_S", 0.05)
 
     async def scenario(cluster, client):
         attempts = []

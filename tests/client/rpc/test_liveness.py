@@ -191,20 +191,18 @@ def test_slow_single_replica_keeps_its_call(run: Run, replicas: Any) -> None:
 
 def test_idle_watch_moves_only_when_its_replica_stops_responding(run, replicas, monkeypatch):
     monkeypatch.setattr(liveness, "STREAM_IDLE_S", 0.05)
-    monkeypatch.setattr("raftalloc.client.batching.watch_mux.IDLE_TIMEOUT_S", 3600)
 
     def idle_at(index):
-        async def watch(requests, context):
-            await anext(requests)
-            yield events_pb2.WatchManyResponse(index=index, filters=1)
+        async def watch(request, context):
+            yield events_pb2.WatchResponse(index=index)
             await asyncio.Event().wait()
 
         return watch
 
     async def scenario():
         async with replicas(2) as (old, new), Client([old.address, new.address]) as client:
-            old.handlers |= {"Events/WatchMany": idle_at(1), STATUS: leader_is(old.address)}
-            new.handlers |= {"Events/WatchMany": idle_at(2), STATUS: leader_is(old.address)}
+            old.handlers |= {"Events/Watch": idle_at(1), STATUS: leader_is(old.address)}
+            new.handlers |= {"Events/Watch": idle_at(2), STATUS: leader_is(old.address)}
             watch = client.events.watch(events_pb2.WatchRequest())
             assert (await anext(watch)).index == 1
             await until(lambda: len(old.requests(STATUS)) >= 2)

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 ALLOCATE = "Allocator/Allocate"
-STREAM = "Allocator/AllocateStream"
 WATCH = "Events/Watch"
 REQUEST = allocator_pb2.AllocateRequest(agent_id="a", resources={"cpu": 1000})
 GRANTED = allocator_pb2.AllocateResponse(
@@ -155,7 +154,7 @@ def test_transport_error_is_an_unknown_outcome_unless_unsent(
 ) -> None:
     empty = grpc.aio.Metadata()
     error = grpc.aio.AioRpcError(code, empty, empty, details=text)
-    assert type(from_rpc_error(error, "here")) is expected
+    assert type(from_rpc_error(error, "here", ALLOCATE)) is expected
 
 
 def test_watch_reconnects_any_number_of_times_within_its_timeout(
@@ -197,33 +196,6 @@ def test_watch_fails_after_its_timeout(run: Run, replicas: Any, fail: Callable[.
                     contextlib.aclosing(client.events.watch(timeout=0.4)) as stream,
                 ):
                     await anext(stream)
-
-    run(scenario())
-
-
-@pytest.mark.slow
-def test_stream_timeout_reports_an_earlier_unknown_outcome(
-    run: Run, replicas: Any, fail: Callable[..., Any]
-) -> None:
-    async def scenario() -> None:
-        errors: list[Exception] = [OutcomeUnknown("lost")]
-
-        async def failing(requests: Any, context: Any) -> AsyncIterator[Any]:
-            async for _ in requests:
-                await fail(context, errors.pop() if errors else NoLeader("none"))
-            yield
-
-        async def requests() -> AsyncIterator[allocator_pb2.AllocateRequest]:
-            yield REQUEST
-
-        async with replicas(1) as cluster, Client(addresses(cluster)) as client:
-            cluster[0].handlers[STREAM] = failing
-            with pytest.raises(OutcomeUnknown, match="may have been applied"):
-                async for _ in client.allocator.allocate_stream(requests(), timeout=0.5):
-                    pass
-            with pytest.raises(NoLeader):
-                async for _ in client.allocator.allocate_stream(requests(), timeout=0.5):
-                    pass
 
     run(scenario())
 

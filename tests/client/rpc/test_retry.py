@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, types_pb2, usage_pb2
-from raftalloc.api.v1.throttle_pb2 import SetLimitRequest
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
@@ -367,33 +366,6 @@ def test_invalid_endpoint_is_rejected(endpoints: Any) -> None:
 def test_invalid_timeout_is_rejected(timeout: Any) -> None:
     with pytest.raises(InvalidRequest, match="timeout"):
         Client(["127.0.0.1:1"], timeout=timeout)
-
-
-def test_field_that_an_older_server_lacks_is_named(run, replicas, fail):
-    async def scenario():
-        async def reject(request, context):
-            await fail(context, InvalidRequest("field 5", "is not a known field", "upgrade"))
-
-        async with replicas(1) as cluster, Client(addresses(cluster)) as client:
-            cluster[0].handlers["Fleet/Drain"] = reject
-            with pytest.raises(InvalidRequest, match="`start_ms` is not a known field") as raised:
-                await client.fleet.drain(fleet_pb2.DrainRequest(node_id="n1", start_ms=1))
-            assert raised.value.field == "field 5"
-
-    run(scenario())
-
-
-def test_nested_field_that_an_older_server_lacks_is_named(run, replicas, fail):
-    async def scenario():
-        async def reject(request, context):
-            await fail(context, InvalidRequest("limit.field 11", "is not a known field", "upgrade"))
-
-        async with replicas(1) as cluster, Client(addresses(cluster)) as client:
-            cluster[0].handlers["Throttle/SetLimit"] = reject
-            with pytest.raises(InvalidRequest, match="`each_agent` is not a known field"):
-                await client.throttle.set_limit(SetLimitRequest(limit={"each_agent": True}))
-
-    run(scenario())
 
 
 def test_status_skips_unreachable_replicas(run: Run, replicas: Any) -> None:

@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.client import Client
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import Forbidden, InvalidRequest, OutcomeUnknown
 from tests.client.batching.support import (
     APPLY,
@@ -23,7 +22,6 @@ from tests.server.support.calls import allocate_request, call_rpc, embedded_tran
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
     from pathlib import Path
 
     from google.protobuf.message import Message
@@ -61,29 +59,6 @@ def test_expired_session_is_replaced_even_if_a_row_is_rejected(
             assert recorder.names == ["Apply", "OpenSession", "Apply"]
             assert good.HasField("granted")
             assert isinstance(rejected, error)
-
-    run(scenario())
-
-
-def test_stream_replaces_an_expired_session(tmp_path: Path, run: Run):
-    async def scenario() -> None:
-        async with embedded_transport(tmp_path) as transport:
-            await register(transport)
-            client = Client(transport=transport)
-            await client.allocator.allocate(allocate_request())
-            expire_session(client._caller.sessions)
-            answered = asyncio.Event()
-
-            async def requests() -> AsyncIterator[allocator_pb2.AllocateRequest]:
-                yield allocate_request()
-                await answered.wait()
-                yield allocate_request()
-
-            outcomes = []
-            async for response in client.allocator.allocate_stream(requests()):
-                outcomes.append(response.WhichOneof("outcome"))
-                answered.set()
-            assert outcomes == ["rejected", "granted"]
 
     run(scenario())
 

@@ -38,19 +38,16 @@ def transport():
     return AsyncMock(unary=AsyncMock(side_effect=respond))
 
 
-# WatchMany has no stub: `events.watch` uses it to multiplex watches. The transport uses Multiplex.
+# The client has no stubs for bidirectional streams. Its transport uses Multiplex.
 @pytest.mark.parametrize(
     "method",
-    [each for each in METHODS if each.name not in ("WatchMany", "Multiplex")],
+    [each for each in METHODS if not each.client_streaming],
     ids=lambda each: each.full_name,
 )
 def test_stub_declares_the_types_of_its_rpc(method, transport):
     signature = inspect.signature(find_stub(Client(transport=transport), method))
     request, response = annotation(method.input_type), annotation(method.output_type)
-    if method.client_streaming:
-        assert signature.parameters["requests"].annotation == f"AsyncIterable[{request}]"
-    else:
-        assert signature.parameters["request"].annotation in (request, f"{request} | None")
+    assert signature.parameters["request"].annotation in (request, f"{request} | None")
     if method.server_streaming:
         response = f"AsyncGenerator[{response}, None]"
     assert signature.return_annotation == response

@@ -16,7 +16,7 @@ from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, T
 from raftalloc.core.query.throttle import limit_statuses
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.core.throttle.retries import repeat_token_request
-from raftalloc.server.convert.throttle_requests import downgrade, parse_draw, parse_set_limit
+from raftalloc.server.convert.throttle_requests import parse_draw, parse_set_limit
 from raftalloc.server.convert.throttle_responses import draw_response, status_to_proto
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service.leader.turns import ABSENT_MS, Turns
@@ -115,7 +115,6 @@ class Cluster:
 
     def draw(self, request):
         command = parse_draw(request)
-        command = command if self.state.rules.contained_errors else downgrade(command)
         self._fire_timers()
         if repeated := repeat_token_request(self.state, command, "local", self._now_ms()):
             self.turns.expect((NAME, request.holder), self._now_ms() + ABSENT_MS)

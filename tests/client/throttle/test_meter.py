@@ -131,18 +131,6 @@ def test_report_whose_reply_was_lost_counts_once():
     assert total(cluster) == 300
 
 
-def test_calls_before_the_rules_were_raised_are_not_billed_again():
-    cluster = Cluster(rules=2, requests="1000/s")
-    client = cluster.client()
-    client.settle(client.acquire(tokens=900))
-    cluster.run(3)
-    cluster.apply(SwitchRules(3))
-    cluster.apply(set_quota("agent", budgets={"tokens": "1000/day"}))
-    client.settle(client.acquire(tokens=200))
-    cluster.run(3)
-    assert total(cluster) == 200
-
-
 @pytest.mark.parametrize("takes_cost", [False, True])
 def test_usage_is_packed_into_the_fields_of_its_name(takes_cost):
     counts = {"input": 2, "output": 3, "cache_read": 4, "cache_write": 5, "cache_write_1h": 6}

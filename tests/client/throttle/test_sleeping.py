@@ -227,11 +227,3 @@ def test_usage_is_reported_within_two_seconds_and_an_error_at_once(outcome, seco
     client.settle(client.acquire(tokens=1000), tokens=400, outcome=outcome)
     cluster.run(seconds)
     assert cluster.available() == [99_600]
-
-
-def test_waiters_poll_under_the_released_rules():
-    cluster = Cluster(requests="1/s", rules=2)
-    start_loops(cluster, 3)
-    cluster.run(10.5)
-    assert cluster.admitted() == 12
-    assert all(client.admitted() >= 3 and not client.state.is_asleep for client in cluster.clients)

@@ -154,7 +154,7 @@ async def run_waves(cluster, count):
     return delays_s
 
 
-@pytest.mark.parametrize(("release", "waves"), [(None, WAVES), ("0.9.0", 1), ("0.8.0", 1)])
+@pytest.mark.parametrize(("release", "waves"), [(None, WAVES), ("0.11.0", 1)])
 def test_every_step_finishes_and_no_blocks_overlap(
     run, tmp_path, monkeypatch, capsys, release, waves
 ):

@@ -128,12 +128,12 @@ def test_relayed_paused_and_released_clients_get_their_grants(run, tmp_path):
         program = "-c", MANAGER, cluster.config.path
         running = [
             await start(stack, POLLER, f"127.0.0.1:{relay}", *files),
-            await start(stack, *program, source=release_source("0.8.0")),
+            await start(stack, *program, source=release_source("0.11.0")),
         ]
         paused = [
             await start(stack, POLLER, endpoint, *files),
             await start(stack, *program),
-            await start(stack, *program, source=release_source("0.8.0")),
+            await start(stack, *program, source=release_source("0.11.0")),
         ]
         await asyncio.sleep(3)  # Their polls are then open.
         for process in paused:

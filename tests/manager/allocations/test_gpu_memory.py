@@ -1,7 +1,5 @@
 """Requests for shares of a card and for GPU memory."""
 
-from unittest.mock import AsyncMock
-
 import pytest
 
 from raftalloc import (
@@ -12,21 +10,13 @@ from raftalloc import (
     SyncResourceManager,
     Terms,
 )
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, pools_pb2
-from raftalloc.client import gpu_memory
-from raftalloc.client.rpc.newer_terms import TermsCheck
-from raftalloc.client.stubs import gpu_nodes
+from raftalloc.api.v1 import allocator_pb2, pools_pb2
+from raftalloc.client.stubs.gpu_memory import GpuNodes
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
-
-by_client = pytest.mark.parametrize("manager", ["client"], indirect=True)
-by_either = pytest.mark.parametrize("manager", ["cluster", "client"], indirect=True)
 
 
 @pytest.fixture
-def manager(request, tmp_path, monkeypatch):
-    """The parameter says which side converts sizes. The client does so for older rules."""
-    if getattr(request, "param", "cluster") == "client":
-        monkeypatch.setattr(gpu_nodes, "_SIZE_RULES", 1_000)
+def manager(tmp_path):
     with SyncResourceManager(data_dir=tmp_path) as opened:
         yield opened
 
@@ -67,7 +57,6 @@ def test_demand_never_rounds_to_zero_and_bytes_round_up(kind, amount, units):
     assert message.resources[kind] == units
 
 
-@by_either
 def test_size_becomes_a_share_of_the_granted_card(mixed):
     assert share(mixed, "10Gi") == (1, 0.625)
     assert share(mixed, "6GB") == (0, 0.75)
@@ -99,7 +88,6 @@ def test_explanation_and_reservation_match_each_card(mixed):
     )  # fmt: skip
 
 
-@by_either
 def test_size_avoids_smaller_cards_of_the_same_model(manager):
     declare(manager, "small", "8,40", "A100", "Other")
     declare(manager, "large", "8,80", "T4", "A100")
@@ -109,7 +97,6 @@ def test_size_avoids_smaller_cards_of_the_same_model(manager):
 
 
 @pytest.mark.parametrize("size", ["10Gi", "99Gi"])
-@by_either
 def test_size_does_not_constrain_the_alternatives(manager, size):
     declare(manager, "known", "16", "T4")
     manager.register_node("unknown", {"cpu": 1}, devices=["L4"])
@@ -118,19 +105,16 @@ def test_size_does_not_constrain_the_alternatives(manager, size):
     assert manager.acquire(gpu=size, agent_id="a", terms=terms).allocated_resources == {"cpu": 1}
 
 
-@by_either
 def test_gang_members_each_get_the_size(mixed):
     gang = mixed.acquire(gpu="5Gi", agent_id="a", count=3, gang=True)
     assert [each.allocated_resources["gpu"] for each in gang.members] == [0.313] * 3
 
 
-@by_either
 def test_size_above_every_card_names_the_largest(mixed):
     with pytest.raises(Rejected, match="the largest has 16 GB"):
         share(mixed, "20Gi")
 
 
-@by_either
 def test_size_without_known_sizes_names_the_attribute(manager):
     manager.register_node("n", {}, devices=["T4"])
     with pytest.raises(Rejected) as caught:
@@ -143,36 +127,25 @@ def test_resize_to_a_size_is_refused(mixed):
         mixed.acquire(gpu="1Gi", agent_id="a").resize({"gpu": "2Gi"})
 
 
-@by_client
-def test_cards_of_one_model_keep_their_name_and_count_as_the_smallest(manager, cards):  # noqa: F811
+def test_constraint_counts_cards_of_one_model_as_the_smallest(manager, cards):  # noqa: F811
     cards[:] = [Card("GPU-a", "RTX", 8192), Card("GPU-b", "RTX", 16_384)]
     manager.start_resource_tracking()
-    with pytest.raises(Rejected, match="same model name"):
-        share(manager, "10Gi")
+    with pytest.raises(Rejected):
+        share(manager, 1, constraints="gpu.memory_gb>=12")
     assert share(manager, 2, gpu_models=["RTX"]) == (0, 1, 2)
 
 
-def test_models_keep_their_case_for_rules_1():
-    request = ResourceRequest(agent_id="a", resources={"gpu": "1Gi"}).to_message()
-    node = fleet_pb2.Node(node_id="n", attributes={"gpu.memory_gb": "8"}, devices=[{"model": "T4"}])
-    request = gpu_memory.for_older_rules(request)
-    gpu_memory.resolve(request, [node])
-    assert request.gpu_models == ["T4"]
-
-
-def test_size_is_not_resolved_if_the_rules_cannot_exclude_a_node(manager, monkeypatch):
-    monkeypatch.setattr(TermsCheck, "has_rules", AsyncMock(return_value=False))
-    for name, sizes, models in (("x", "8,40", ["A100", "L40"]), ("y", "8,80", ["T4", "A100"])):
-        attributes = {"gpu.memory_gb": "8", "gpu.card_memory_gb": sizes}
-        manager.register_node(name, {}, devices=models, attributes=attributes)
-    with pytest.raises(Rejected):
-        share(manager, "60Gi")
-    monkeypatch.undo()
-    assert manager.acquire(gpu="60Gi", agent_id="a").node_id == "y"
+def test_constraint_avoids_smaller_cards_of_the_same_model_on_another_node(manager):
+    declare(manager, "x", "8,40", "A100", "L40")
+    declare(manager, "y", "8,80", "T4", "A100")
+    options = {"gpu": 1, "agent_id": "a", "constraints": "gpu.memory_gb>=60"}
+    assert manager.acquire(**options).node_id == "y"
+    with pytest.raises(Rejected) as caught:
+        manager.acquire(**options)
+    assert caught.value.field != "gpu_models"
 
 
 @pytest.mark.parametrize(("amount", "constraints"), [("10Gi", ()), (1, "gpu.memory_gb>=12")])
-@by_either
 def test_pool_at_zero_grows_for_gpu_memory(mixed, amount, constraints):
     template = {"devices": ["H100"], "attributes": {"gpu.memory_gb": "80"}, "max_nodes": 1}
     spec = {"name": "cloud", "elastic": {"capacity": {"cpu": 1000}, **template}}
@@ -195,20 +168,12 @@ def test_constraint_with_a_key_is_repeated_after_the_fleet_changes(mixed):
     assert mixed.allocate_resources(request).id == first.id
 
 
-@by_either
-def test_columnar_and_stream_calls_take_a_size(mixed):
-    request = ResourceRequest(agent_id="a", resources={"gpu": "2Gi"}).to_message()
+@pytest.mark.parametrize(("constraints", "units"), [((), 250), ("gpu.memory_gb>=12", 125)])
+def test_columnar_call_takes_a_size(mixed, constraints, units):
+    request = ResourceRequest(agent_id="a", resources={"gpu": "2Gi"}, constraints=constraints)
     allocator = mixed.asynchronous.client.allocator
-
-    async def requests():
-        yield request
-
-    async def scenario():
-        streamed = [each async for each in allocator.allocate_stream(requests())]
-        return [*streamed, *await allocator.allocate_many([request])]
-
-    responses = mixed.run(scenario())
-    assert [each.granted.allocations[0].resources["gpu"] for each in responses] == [250, 250]
+    (response,) = mixed.run(allocator.allocate_many([request.to_message()]))
+    assert response.granted.allocations[0].resources["gpu"] == units
 
 
 @pytest.mark.slow
@@ -227,7 +192,6 @@ def test_apply_batch_reports_the_granted_share(mixed):
     assert shares == [250] * 4 + [125] * 8
 
 
-@by_either
 @pytest.mark.parametrize(("mib", "gpu"), [(-1, 1000), (1024, 500), (1024, 2000)])
 def test_invalid_size_names_the_field(mixed, mib, gpu):
     request = allocator_pb2.AllocateRequest(
@@ -244,13 +208,12 @@ def test_size_with_a_key_is_repeated_after_the_fleet_changes(mixed):
     assert mixed.allocate_resources(request).id == first.id
 
 
-@by_either
 def test_size_and_constraint_both_apply_to_the_card(mixed):
     assert share(mixed, "4Gi", constraints="gpu.memory_gb>=12") == (1, 0.25)
 
 
 def test_waiting_size_gets_a_new_card_without_listing_nodes(mixed, monkeypatch):
-    monkeypatch.delattr(gpu_nodes.GpuNodes, "_refresh")
+    monkeypatch.delattr(GpuNodes, "_refresh")
     share(mixed, "16Gi")
     allocator = mixed.asynchronous.client.allocator
     request = ResourceRequest(agent_id="a", resources={"gpu": "10Gi"}, wait=True)

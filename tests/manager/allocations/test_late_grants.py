@@ -10,7 +10,7 @@ from raftalloc import Unavailable
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.handles import late_grants
 from raftalloc.client.handles.decision import Decision
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.manager.acquire_options import build_message
 from tests.manager.allocations.site import POD, STEP, lose_first_reply
 from tools.support.waiting import until

@@ -13,7 +13,7 @@ from raftalloc.client.handles.access import issue_token
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.handles.session import Session
 from raftalloc.client.handles.waiting import held_replies, polls
-from raftalloc.client.rpc import pings, redial, retry
+from raftalloc.client.rpc import long_polls, pings, redial, timers
 from raftalloc.client.rpc.members import Members
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import Address
@@ -43,8 +43,8 @@ def _quick_monitor(monkeypatch):
 @pytest.fixture
 def messages(monkeypatch):
     """Record the methods in each stream message, with pings turned off."""
-    monkeypatch.setattr(retry, "IDLE_PING_AFTER_S", 600)
-    monkeypatch.setattr(retry, "URGENT_PING_AFTER_S", 600)
+    monkeypatch.setattr(long_polls, "IDLE_PING_AFTER_S", 600)
+    monkeypatch.setattr(long_polls, "URGENT_PING_AFTER_S", 600)
     received, receive = [], CallStream._receive
 
     def record(stream, message, **options):
@@ -348,7 +348,7 @@ class BlackHole(LossyProxy):
 def test_notice_arrives_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch, is_waiting
 ):
-    monkeypatch.setattr(retry, "IDLE_PING_AFTER_S", 600 if is_waiting else 0.5)
+    monkeypatch.setattr(long_polls, "IDLE_PING_AFTER_S", 600 if is_waiting else 0.5)
     monkeypatch.setattr("raftalloc.client.rpc.transport._OPTIONS", (("grpc.enable_http_proxy", 0),))
     monkeypatch.setattr(pings, "TIMEOUT_S_MIN", 0.2)
 
@@ -425,7 +425,7 @@ def test_restarted_replica_gets_no_second_connection(serve, free_ports, was_stop
         while not transport._channels.is_open():
             await transport.request_members()
             await asyncio.sleep(0.02)
-        assert transport._redialer._may_dial_directly(retry.loop_time()) != was_stopped
+        assert transport._redialer._may_dial_directly(timers.loop_time()) != was_stopped
 
     serve(scenario)
 
@@ -433,7 +433,7 @@ def test_restarted_replica_gets_no_second_connection(serve, free_ports, was_stop
 def test_urgent_session_gets_its_grant_after_the_connection_dies_silently(
     serve, free_ports, monkeypatch
 ):
-    monkeypatch.setattr(retry, "IDLE_PING_AFTER_S", 600)
+    monkeypatch.setattr(long_polls, "IDLE_PING_AFTER_S", 600)
     monkeypatch.setattr("raftalloc.client.rpc.transport._OPTIONS", (("grpc.enable_http_proxy", 0),))
     monkeypatch.setattr("raftalloc.manager.connection.Session", partial(Session, urgent=True))
 
@@ -500,7 +500,7 @@ def test_failover_loses_no_notice_or_grant(run, tmp_path, free_ports, monkeypatc
 
             # The changes happen while the manager has no long poll.
             changed = []
-            for module in (monitor, retry):
+            for module in (monitor, long_polls):
                 monkeypatch.setattr(module, "long_poll_backoff", lambda _: back_off(changed))
             leader = await cluster.leader()
             if fault == "stopped":

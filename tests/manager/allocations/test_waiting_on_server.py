@@ -1,4 +1,4 @@
-"""A tenant's requests wait and end through outages, and in large numbers, on this release's server and on 0.5.0."""
+"""A tenant's requests wait and end through outages, and in large numbers, on this release's server and on 0.11.0."""
 
 import asyncio
 from collections import Counter
@@ -17,7 +17,7 @@ from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
-from tests.marks import heavy_after_first, release_source
+from tests.marks import release_source
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -27,7 +27,7 @@ TEAM = {"agent_id": "crawl-7d9f8-x2k4q", "agent_type": "team"}
 SHORT_TIMEOUT_S = 0.2
 
 
-@pytest.fixture(scope="module", params=["current", *heavy_after_first(["0.5.0", "0.6.0", "0.7.0"])])
+@pytest.fixture(scope="module", params=["current", "0.11.0"])
 def version(request):
     return request.param
 
@@ -160,7 +160,7 @@ def test_members_share_one_rollback_through_an_outage(with_managers, monkeypatch
     with_managers(scenario)
 
 
-def test_gathered_waiters_are_granted_without_listing(with_managers, network, version, monkeypatch):
+def test_gathered_waiters_are_granted_without_listing(with_managers, network, monkeypatch):
     monkeypatch.setattr(joining, "JOINING_MAX", 150)
 
     async def scenario(manager, _):
@@ -170,7 +170,7 @@ def test_gathered_waiters_are_granted_without_listing(with_managers, network, ve
         await blocker.release()
         assert len(set(await waiters)) == 200
         assert not network.answered["List"]
-        assert (network.answered["WaitForGrant"] < 200) == (version != "0.5.0")
+        assert network.answered["WaitForGrant"] < 200
         assert await live_ids(manager) == []
 
     with_managers(scenario)
@@ -284,16 +284,14 @@ def test_time_spent_joining_counts_against_the_wait(with_managers, network, monk
 
 
 @pytest.mark.parametrize("wait", [0, 0.2])
-def test_messages_name_holders_if_the_server_does(
-    with_managers, version, wait, caplog, monkeypatch
-):
+def test_messages_name_holders(with_managers, wait, caplog, monkeypatch):
     monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
 
     async def scenario(manager, _):
         await manager.acquire(cpu=CORES, **TEAM)
         with pytest.raises(Rejected, match="not enough cpu") as caught:
             await manager.acquire(cpu=1, wait=wait, **TEAM)
-        assert ("holders of cpu" in str(caught.value)) == (version != "0.5.0")
+        assert "holders of cpu" in str(caught.value)
         assert ("is waiting" in caplog.text) == bool(wait)
 
     with_managers(scenario)

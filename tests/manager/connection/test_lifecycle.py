@@ -1,6 +1,5 @@
 """First use, choosing a backend, several managers, forks and exits."""
 
-import asyncio
 import subprocess
 import sys
 import threading
@@ -40,21 +39,6 @@ def test_managers_of_one_directory_share_the_replica():
     with SyncResourceManager(data_dir="raftalloc-data/../raftalloc-data/local") as second:
         first.close()
         assert second.acquire(cpu=1, agent_id="a").node_id == "box"
-
-
-def test_bidirectional_stream_reaches_the_embedded_replica(run):
-    async def requests():
-        for _ in range(3):
-            await asyncio.sleep(0.001)
-            yield ResourceRequest(agent_id="a", resources={"cpu": 1}).to_message()
-
-    async def scenario():
-        async with ResourceManager() as manager:
-            await manager.register_node("box", {"cpu": 2})
-            stream = manager.client.allocator.allocate_stream(requests())
-            return [response.WhichOneof("outcome") async for response in stream]
-
-    assert run(scenario()) == ["granted", "granted", "rejected"]
 
 
 def test_environment_selects_the_cluster_unless_an_argument_does(monkeypatch, free_ports):

@@ -68,7 +68,8 @@ def test_every_way_to_allocate_is_confined(denied, field):
             yield denied
 
         with pytest.raises(Forbidden, match=f"^{field}: "):
-            await anext(alice.allocator.allocate_stream(stream()))
+            path = "/raftalloc.api.v1.Allocator/AllocateStream"
+            await anext(transport.duplex(path, stream(), allocator_pb2.AllocateResponse))
         listed = await harness.admin.allocator.list(allocator_pb2.ListRequest(page_size=1_000))
         assert {(each.agent_type, each.priority) for each in listed.allocations} == {
             ("red.etl", HIGH)

@@ -1,15 +1,15 @@
-"""Watchers that share a client's stream receive the same events as separate watches would."""
+"""Many watches on one client, and many filters on one `WatchMany` stream, receive exactly their events."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 
+import grpc
 import pytest
 
-from raftalloc.api.v1 import events_pb2
+from raftalloc.api.v1 import events_pb2, events_pb2_grpc
 from raftalloc.client.client import Client
-from raftalloc.errors import InvalidRequest
 from tests.server.support.calls import allocate_request, register
 from tests.server.support.cluster import InProcessCluster, running_cluster
 from tools.support.choices import SeededRandom
@@ -89,7 +89,7 @@ def test_each_event_is_delivered_once_across_a_failover(tmp_path, run, free_port
                         await watchers.pop(rng.choice(range(len(AGENTS)))).stop()
                         watchers.append(Watcher(client, types=["Granted", "Ended"]))
                 await until(lambda: all(each.index > index for each in watchers))
-                assert streams(cluster) == 1
+                await until(lambda: streams(cluster) == len(watchers))
                 for each in watchers:
                     await each.check(writer)
                     await each.stop()
@@ -100,34 +100,40 @@ def test_each_event_is_delivered_once_across_a_failover(tmp_path, run, free_port
 
 
 @pytest.mark.slow
-def test_invalid_filter_fails_only_its_own_watcher(tmp_path, run, free_ports):
+def test_filters_of_one_stream_can_be_added_and_dropped(tmp_path, run, free_ports):
+    async def change(call, filters_after, agents, dropped=()):
+        added = [events_pb2.EventFilter(agent_id=each, types=["Granted"]) for each in agents]
+        await call.write(events_pb2.WatchManyRequest(added=added, dropped=dropped))
+        while (await call.read()).filters < filters_after:
+            pass
+
+    async def next_match(call):
+        while not (events := (await call.read()).events):
+            pass
+        (passed,) = events
+        return passed.event.index, sorted(passed.filters)
+
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
             leader = await cluster.leader()
             await register(leader.transport)
-            async with Client([leader.address]) as client:
-                valid = [Watcher(client, agent_id=agent) for agent in AGENTS]
-                await until(lambda: all(each.index for each in valid))
-                invalid = Watcher(client, types=["Grnted"])
-                with pytest.raises(InvalidRequest, match=r"filter\.types: .*Granted"):
-                    await invalid.task
-                await grant(client, AGENTS[3])
-                await until(lambda: valid[3].events)
+            async with (
+                Client([leader.address]) as client,
+                grpc.aio.insecure_channel(leader.address) as channel,
+            ):
+                call = events_pb2_grpc.EventsStub(channel).WatchMany()
+                await change(call, 3, ["a", "b", "a"])
+                await grant(client, "unwatched")
+                assert (await grant(client, "a"), [0, 2]) == await next_match(call)
+                await change(call, 4, ["c"], dropped=[0, 1])
+                await grant(client, "b")
+                assert (await grant(client, "a"), [2]) == await next_match(call)
+                assert (await grant(client, "c"), [3]) == await next_match(call)
                 assert streams(cluster) == 1
-                # The error does not identify the filter, so these fall back to separate streams, then rejoin.
-                invalid, new = (
-                    Watcher(client, types=["Grnted"]),
-                    [Watcher(client) for _ in range(5)],
-                )
-                with pytest.raises(InvalidRequest):
-                    await invalid.task
-                await until(lambda: all(each.index for each in new))
-                await grant(client, AGENTS[3])
-                await until(lambda: all(each.events for each in new))
-                await until(lambda: streams(cluster) == 1)
-                valid += new
-                for each in valid:
-                    await each.check(client)
-                    await each.stop()
+                await call.write(events_pb2.WatchManyRequest(added=[{"types": ["Grnted"]}]))
+                with pytest.raises(grpc.aio.AioRpcError, match=r"types: .*Granted") as raised:
+                    await next_match(call)
+                assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+                await until(lambda: not streams(cluster))
 
     run(scenario())

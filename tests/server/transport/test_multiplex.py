@@ -568,22 +568,6 @@ def test_node_registers_over_the_stream(serve):
     serve(scenario)
 
 
-def test_older_server_without_the_stream_gets_unary_calls(serve, monkeypatch):
-    monkeypatch.setattr(client_side, "PATH", "/raftalloc.api.v1.Calls/Unknown")
-
-    async def scenario(served):
-        transport = GrpcTransport(served.address)
-        served.transports.append(transport)
-        await call_rpc(transport, "Allocator/Allocate", SMALL)
-        (stream,) = transport._streams
-        await stream.task
-        assert (await call_rpc(transport, "Allocator/Allocate", SMALL)).granted.allocations
-        assert transport._streams == [stream]
-        assert stream.reopen_at > asyncio.get_running_loop().time() + client_side.REOPEN_S
-
-    serve(scenario)
-
-
 @pytest.mark.slow
 def test_follower_forwards_and_a_retry_after_a_lost_result_applies_once(tmp_path, run, free_ports):
     async def scenario():

@@ -152,7 +152,7 @@ class SimTransport:
                     raise
                 reply = await self._forward(exchange, error.leader.partition(":")[0])
         except (RaftallocError, TimeoutError) as error:
-            reply = self._as_received(error, exchange.call)
+            reply = self._as_received(error, exchange)
         await clock.sleep(0)
         return reply
 
@@ -189,14 +189,14 @@ class SimTransport:
             seconds = self._rng.uniform(*SLOW_SECONDS) if is_slow else 0
             self._transmit(exchange, partial(exchange.finish, reply), seconds)
 
-    def _as_received(self, error: Exception, call: Call) -> RaftallocError:
+    def _as_received(self, error: Exception, exchange: _Exchange) -> RaftallocError:
         """Convert an error as gRPC's two ends would."""
         status = error_to_status(error)
-        trailing: Any = (*call.trailing.items(), *status.trailing)
+        trailing: Any = (*exchange.call.trailing.items(), *status.trailing)
         if isinstance(error, NotLeader):
             trailing += ((LEADER, error.leader),)
         sent = grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailing, status.text)
-        return from_rpc_error(sent, self._address)
+        return from_rpc_error(sent, self._address, exchange.method)
 
     def _reset(self) -> RaftallocError:
         return OutcomeUnknown(f"{self._address}: connection reset")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 from raftalloc.api.v1.types_pb2 import PRIORITY_CRITICAL
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.loop_thread import closed_error
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class WaitDeadline:
     def _choose_pause(self, error: RaftallocError, rounds: int) -> float | None:
         """Return the seconds until the next round, or None to give up."""
         required_s = error.retry_after if isinstance(error, Overloaded) else 0.0
-        round_s = self._caller.overload_attempt_s(self._timeout_s) if required_s else 0.0
+        round_s = self._caller.shedding.attempt_s(self._timeout_s) if required_s else 0.0
         spare_s = self.remaining_s - required_s - max(round_s, ROUND_S_MIN)
         if spare_s <= 0 or not self._caller.outages.expects_recovery():
             return None

@@ -7,12 +7,11 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.handles.waiting.held_replies import HeldReplies, may_hold_reply
-from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.loop_thread import closed_error
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from raftalloc.errors import OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,8 +35,6 @@ class Submitter:
             lambda: asyncio.Semaphore(JOINING_MAX)
         )
         self._held_replies = HeldReplies()
-        self._renews_wait = NewerField(allocator_pb2.AllocateRequest.RENEWS_WAIT_FIELD_NUMBER)
-        self._caller_id = NewerField(types_pb2.Idempotency.CALLER_ID_FIELD_NUMBER)
 
     async def submit(
         self,
@@ -49,7 +46,7 @@ class Submitter:
     ) -> None:
         """With `accepts_held_reply`, the leader may delay the reply to a queued request until its grant."""
         if not deadline.remaining_s:
-            receipt.response = await self._send(request, receipt, None)
+            receipt.response = await self._client.allocator.allocate(request, _receipt=receipt)
             return
         slots = self._slots[request.priority]
         await (self._wait_for_slot(slots, deadline) if slots.locked() else slots.acquire())
@@ -129,35 +126,9 @@ class Submitter:
         if request.renews_wait and _is_forgotten(receipt):
             receipt.response = None  # If it was applied, its lease ends it.
         if receipt.response is None:
-            receipt.response = await self._send(
-                request, receipt, timeout, reply_wait_ms=reply_wait_ms
+            receipt.response = await self._client.allocator.allocate(
+                request, timeout=timeout, _receipt=receipt, _reply_wait_ms=reply_wait_ms
             )
-
-    async def _send(
-        self,
-        request: allocator_pb2.AllocateRequest,
-        receipt: Receipt,
-        timeout: float | None,
-        *,
-        reply_wait_ms: int = 0,
-    ) -> allocator_pb2.AllocateResponse:
-        """Send a request, without `renews_wait` to a server before 0.3.0 or `caller_id` before 0.9.0."""
-        while True:
-            if not self._renews_wait.is_supported:
-                request.renews_wait = False
-                reply_wait_ms = 0
-            if request.idempotency.caller_id and not self._caller_id.is_supported:
-                request.idempotency.caller_id = 0
-            try:
-                return await self._client.allocator.allocate(
-                    request, timeout=timeout, _receipt=receipt, _reply_wait_ms=reply_wait_ms
-                )
-            except InvalidRequest as error:
-                can_omit = (request.renews_wait and self._renews_wait.record_rejection(error)) or (
-                    request.idempotency.caller_id and self._caller_id.record_rejection(error)
-                )
-                if not can_omit:
-                    raise
 
 
 def _is_forgotten(receipt: Receipt) -> bool:

@@ -1,8 +1,8 @@
 """Learn when a client's requests leave the queue.
 
 One `WaitForGrant` call covers a group of requests, and is repeated for those that remain. Groups have a
-bounded size, so a grant costs the same however many requests wait. A server before 0.6.0 gets one call
-for each request. At a limit on long polls, the requests are read periodically instead.
+bounded size, so a grant costs the same however many requests wait. At a limit on long polls, the
+requests are read periodically instead.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.multiplex import WAITS_PER_CALL_MAX
 from raftalloc.api.v1 import allocator_pb2, notices_pb2, types_pb2
 from raftalloc.client.handles.monitor import FALLBACK_POLLS, POLL_INTERVAL_S
-from raftalloc.client.handles.waiting.newer_field import NewerField
 from raftalloc.client.rpc.loop_thread import closed_error
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
+from raftalloc.errors import OutcomeUnknown, Overloaded, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -55,10 +54,9 @@ class GrantPolls:
         self._ungrouped: set[int] = set()
         self._small_groups: set[_Group] = set()
         self._merges = False
-        self._grouping = NewerField(notices_pb2.WaitForGrantRequest.REQUEST_IDS_FIELD_NUMBER)
 
     async def wait(self, request_id: int, *, urgent: bool, merges: bool = False) -> Members:
-        """Wait until no member is pending. Raises `UnknownMethod` if the server has no long polls.
+        """Wait until no member is pending.
 
         With `merges`, the request shares a call with the small groups instead of adding one.
         """
@@ -92,13 +90,12 @@ class GrantPolls:
         # Neighbours in the queue tend to start together, and then share a response.
         request_ids = sorted(self._ungrouped)
         self._ungrouped = set()
-        size = WAITS_PER_CALL_MAX if self._grouping.is_supported else 1
-        for start in range(0, len(request_ids), size):
-            group = _Group(set(request_ids[start : start + size]))
+        for start in range(0, len(request_ids), WAITS_PER_CALL_MAX):
+            group = _Group(set(request_ids[start : start + WAITS_PER_CALL_MAX]))
             group.task = asyncio.create_task(self._run(group), name="wait-for-grants")
             for request_id in group.request_ids:
                 self._waits[request_id].group = group
-            if 2 * len(group.request_ids) < size:
+            if 2 * len(group.request_ids) < WAITS_PER_CALL_MAX:
                 self._small_groups.add(group)
 
     def _dissolve(self, group: _Group) -> set[int]:
@@ -124,9 +121,6 @@ class GrantPolls:
         outages = self._client._caller.outages
         try:
             await self._long_poll(sorted(group.request_ids))
-        except InvalidRequest as error:
-            if not self._grouping.record_rejection(error):
-                raise
         except Overloaded as error:
             outages.warn("polling for grants", error)
             await self._read_periodically(group)

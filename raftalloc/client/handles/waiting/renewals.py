@@ -13,9 +13,8 @@ from raftalloc.client.handles.cleanup import build_renew_request
 from raftalloc.client.handles.keepalive import TIMEOUT_S_MIN, renewal_interval
 from raftalloc.client.handles.pending import live_members
 from raftalloc.client.handles.replacements import follow_migrations
-from raftalloc.client.handles.waiting.newer_field import NewerField
-from raftalloc.client.rpc.retry import loop_time
-from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError
+from raftalloc.client.rpc.timers import loop_time
+from raftalloc.errors import Forbidden, RaftallocError
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -43,7 +42,6 @@ class WaitRenewals:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._newest_by_ttl: dict[float, _Group] = {}
-        self._grouping = NewerField(allocator_pb2.RenewWaitRequest.REQUESTS_FIELD_NUMBER)
 
     @contextmanager
     def keep(
@@ -103,13 +101,10 @@ class WaitRenewals:
                 await self._renew(dict(group.requests), ttl_s)
 
     async def _renew(self, agents: dict[int, str], ttl_s: float) -> None:
-        if len(agents) > 1 and self._grouping.is_supported:
-            try:
-                with suppress(Forbidden):  # It may concern only one of the requests.
-                    await self._send(allocator_pb2.RenewWaitRequest(requests=agents), ttl_s)
-                    return
-            except InvalidRequest as error:
-                self._grouping.record_rejection(error)
+        if len(agents) > 1:
+            with suppress(Forbidden):  # It may concern only one of the requests.
+                await self._send(allocator_pb2.RenewWaitRequest(requests=agents), ttl_s)
+                return
         await asyncio.gather(*(self._renew_alone(*each, ttl_s) for each in agents.items()))
 
     async def _renew_alone(self, request_id: int, agent_id: str, ttl_s: float) -> None:
