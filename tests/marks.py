@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.support.releases import RELEASES, shared_source, unavailable_reason
+from tools.support.releases import shared_source, unavailable_reason
 
 ALL_VARIABLE = "RAFTALLOC_ALL_TESTS"
 LONG_VARIABLE = "RAFTALLOC_LONG_TESTS"
@@ -22,12 +22,6 @@ def is_full_run():
 def campaign(*, short, long):
     """Return the size of a randomized test: `long` under `--long`, and otherwise `short`."""
     return long if os.environ.get(LONG_VARIABLE) else short
-
-
-def upgrade_sources():
-    """Return the releases to run beside the working tree: the newest, or under `--long` all."""
-    *_, newest = RELEASES
-    return campaign(short=[newest], long=list(RELEASES))
 
 
 def release_source(version):

@@ -11,7 +11,7 @@ from raftalloc.agent.offer import find_own_node_id
 from raftalloc.agent.registration import find_node
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.devices import devices_in_use
 from raftalloc.agent.machine import Machine, discover
-from raftalloc.agent.registration import build_report, merge_node, report_as_program
+from raftalloc.agent.registration import build_report, report_as_program
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.machine_identity import HOSTNAME
 from raftalloc.api.node_values import to_layer
@@ -77,7 +77,6 @@ class NodeAgent:
         self._registered_capacity: Mapping[str, int] = {}
         self._node = fleet_pb2.Node()
         self._notes: list[str] = []
-        self._reports_devices = True
         self._registration: fleet_pb2.RegisterNodeRequest | None = None
         self._interval_s = INTERVAL_S_MIN
         self._timeout_s = 0.0
@@ -125,7 +124,10 @@ class NodeAgent:
         if self._registration is not None:
             request.merge.previous.CopyFrom(self._registration.merge.discovered)
         is_program = self._source == fleet_pb2.NodeMerge.SOURCE_PROGRAM
-        response = await (report_as_program if is_program else merge_node)(self._client, request)
+        if is_program:
+            response = await report_as_program(self._client, request)
+        else:
+            response = await self._client.fleet.register_node(request)
         if response.node.node_id not in ("", request.node_id):
             _log.warning(
                 "this machine is already node %s, so %s is not added",
@@ -216,28 +218,20 @@ class NodeAgent:
                 self._sample_utilization, self._registered_capacity, now
             )
             busy = []
-            if self._reports_devices and INDICES_ATTRIBUTE in self._node.attributes:
+            if INDICES_ATTRIBUTE in self._node.attributes:
                 busy = await asyncio.to_thread(devices_in_use, list_cards(self._node))
             if shares or busy:
                 request.measured.add(node_id=self.node_id, shares=shares, busy_devices=busy)
         timeout = max(self._timeout_s - self._interval_s, RETRY_MARGIN_S) / 2
-        try:
-            response = await self._client.fleet.heartbeat_in_background(
-                request, ttl=self._timeout_s, timeout=timeout
-            )
-        except InvalidRequest:
-            if not any(load.busy_devices for load in request.measured):
-                raise
-            self._reports_devices = False  # A server before 0.4.0 lacks the field.
-            await self._heartbeat()
-            return
+        response = await self._client.fleet.heartbeat_in_background(
+            request, ttl=self._timeout_s, timeout=timeout
+        )
         if response.unknown_node_ids:
             _log.warning("node %s is no longer registered; registering again", self.node_id)
             await self.register()
 
     async def _register_if_changed(self) -> None:
         """Pick up changes such as added memory or a lowered cgroup limit."""
-        self._reports_devices = True  # The cluster may have been upgraded.
         assert self._registration is not None, "the loop starts after the first registration"
         old = self._registration.merge.discovered
         new = (await self._discover()).merge.discovered

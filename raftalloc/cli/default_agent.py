@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import access_pb2
-from raftalloc.client.handles.own_quota import find_own_quota
-from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.core.model.default_agents import CLI_AGENT
-from raftalloc.errors import Forbidden, ReplicaFailed
+from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator
 
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ListRequest
     from raftalloc.api.v1.quotas_pb2 import DelegateBudgetRequest
@@ -23,8 +21,6 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
     AgentRequest = AllocateRequest | DelegateBudgetRequest | ReserveRequest
-
-Result = TypeVar("Result")
 
 DEFAULT_AGENT: Final = CLI_AGENT
 _OWNER: Final = "local"
@@ -44,20 +40,11 @@ def resolve_agent(connection: Connection, agent: str) -> str:
 async def list_selected(
     connection: Connection, client: Client, query: ListRequest
 ) -> AsyncIterator[Allocation]:
-    """List allocations by ID. The default agent includes the caller's work from clients before 0.6.0."""
-    agent = query.agent_id
-    if agent == DEFAULT_AGENT and connection.has_credentials():
-        agent = await _find_own_agent(client)
-    if agent == query.agent_id:
-        async for each in client.allocator.list_all(query):
-            yield each
-        return
-    own_query = copy(query)
-    own_query.agent_id = agent
-    found = [each async for each in client.allocator.list_all(own_query)]
-    earlier = client.allocator.list_all(query)
-    found += [each async for each in earlier if default_agent_of(each.principal) == agent]
-    for each in sorted(found, key=lambda each: each.id):
+    """List allocations by ID. The default agent stands for the caller's own."""
+    if query.agent_id == DEFAULT_AGENT and connection.has_credentials():
+        query = copy(query)
+        query.agent_id = await _find_own_agent(client)
+    async for each in client.allocator.list_all(query):
         yield each
 
 
@@ -78,31 +65,8 @@ async def use_own_agent(connection: Connection, client: Client, *requests: Agent
         request.agent_id = agent  # Last, so that a failed call can be repeated.
 
 
-async def send_as_caller(
-    connection: Connection,
-    client: Client,
-    request: AllocateRequest,
-    send: Callable[[], Awaitable[Result]],
-    deadline: WaitDeadline | None = None,
-) -> Result:
-    """Apply `use_own_agent`, and send. For a server before 0.6.0, also find a tenant's quota."""
-    is_default = request.agent_id == DEFAULT_AGENT
-    deadline = deadline or WaitDeadline(client, 0)
-    await deadline.read(lambda: use_own_agent(connection, client, request))
-    try:
-        return await send()
-    except Forbidden:
-        if request.agent_type or not is_default:
-            raise
-        request.agent_type = await deadline.read(lambda: find_own_quota(client, DEFAULT_AGENT))
-        if not request.agent_type:
-            raise
-    return await send()
-
-
 async def _find_own_agent(client: Client) -> str:
-    # No role, or a release without roles. The request reports it.
-    with suppress(Forbidden, ReplicaFailed):
+    with suppress(Forbidden):  # The caller has no role, which the request reports.
         identity = await client.access.who_am_i()
         # An invitation binds a role. The configuration's principals are the owner's own.
         if any(grant.source == "binding" for grant in identity.grants):

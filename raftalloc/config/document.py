@@ -1,16 +1,9 @@
-"""Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages.
-
-Files are UTF-8 or UTF-16, and may be gzipped.
-"""
+"""Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages."""
 
 from __future__ import annotations
 
-import codecs
 import difflib
-import gzip
-import io
 import re
-import zlib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -23,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
 FILE_BYTES_MAX: Final = 1 << 20
-"""Applies before and after decompression."""
 _INTEGER_BITS_MAX: Final = 128
 _YAML_SUFFIXES: Final = (".yaml", ".yml", ".json")
 _FIRST_STATEMENT: Final = re.compile(r"^[ \t]*+([^#\s].*)", re.MULTILINE)
@@ -47,7 +39,7 @@ class Document:
 
     @classmethod
     def read(cls, path: str | Path) -> Self:
-        """Parse a file, which may be gzipped or have a byte order mark. Raises ConfigError."""
+        """Parse a UTF-8 file, which may have a byte order mark. Raises ConfigError."""
         file = str(path)
         text = _read_text(Path(path))
         if _is_yaml(Path(path), text):
@@ -122,21 +114,18 @@ def _read_text(path: Path) -> str:
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
-        if data.startswith(b"\x1f\x8b") and len(data) <= FILE_BYTES_MAX:
-            data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(FILE_BYTES_MAX + 1)
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ConfigError(f"{path}: is a damaged gzip file; compress it again") from error
     except OSError as error:
         reason = error.strerror or error
         raise ConfigError(f"{path}: cannot be read: {reason}; check the path") from error
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes; check the path")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+        return re.sub(r"\r\n?", "\n", data.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}:{line}: is not UTF-8; save it as UTF-8 text") from error
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(
+            f"{path}:{line}: is not UTF-8 text; save it as UTF-8, uncompressed"
+        ) from error
 
 
 def _is_yaml(path: Path, text: str) -> bool:

@@ -8,7 +8,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import fields
 from functools import lru_cache
 from pathlib import PurePath
@@ -36,7 +35,7 @@ from raftalloc.core.model.default_agents import PYTHON_AGENT
 from raftalloc.core.model.fleet.attribute_keys import NODE_ID_KEY
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.keywords import suggest
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
@@ -151,31 +150,11 @@ async def check_pins(
         check_host_size(message, error)
     if node_id := options.get("node_id"):
         from raftalloc.agent.registration import find_node  # Slow to import.
-        from raftalloc.core.model.rules import RULES_3
 
         if await find_node(client, node_id) is None:
             raise Rejected(
                 "UNKNOWN_NODE", f"node {node_id} not found", "node_id", "see `raftalloc node list`"
             ) from None
-        if (await client.admin.status()).rules_version < RULES_3:
-            raise Rejected(
-                "RULES_UNKNOWN",
-                "node_id requires rules version 3",
-                "node_id",
-                "upgrade every replica, then run `raftalloc admin raise-rules 3` or call raise_rules()",
-            ) from None
-
-
-async def warn_of_ignored_constraints(client: Client) -> None:
-    """Warn if the cluster's rules do not yet apply constraints to providers."""
-    from raftalloc.core.model.rules import RULES_4  # Slow to import.
-
-    with suppress(RaftallocError):
-        if (await client.admin.status()).rules_version < RULES_4:
-            _log.warning(
-                "this cluster ignores the constraints of a request without node resources; "
-                "run `raftalloc admin raise-rules 4` or call raise_rules()"
-            )
 
 
 def _convert(resources: object, options: Mapping[str, Any]) -> allocator_pb2.AllocateRequest:

@@ -11,7 +11,6 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP
-from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import (
     HOSTNAME_KEY,
     depends_on_providers,
@@ -27,14 +26,12 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
 )
-from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.manager.acquire_options import (
     AcquireOptions,
     build_message,
     check_pins,
-    default_agent_id,
     show_keywords,
-    warn_of_ignored_constraints,
 )
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
@@ -48,13 +45,9 @@ from raftalloc.values.quantities import Amount
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
-    from raftalloc.client.client import Client
-
 
 class AllocationMixin(ManagerBase):
     """`ResourceManager` documents the units and errors of these methods."""
-
-    _has_checked_rules = False
 
     @overload
     def acquire(
@@ -109,7 +102,7 @@ class AllocationMixin(ManagerBase):
                 limit. By default, the request does not wait.
             lease_ttl: Defaults to 30 seconds; 0 turns the lease off.
             local: Use this machine's node, found by its `hostname` attribute.
-            node_id: Use this node. Requires rules version 3.
+            node_id: Use this node.
             pool: Use only nodes in this pool.
             provider: Use this provider, or one of a list, for the kinds that it offers.
             cancel_on_loss: Cancel the `async with` block if the allocation is lost, and raise
@@ -261,13 +254,9 @@ class AllocationMixin(ManagerBase):
         elif is_pinned and (hostname := connection.tracked_hostname):
             unpin(message)
             pin(message, HOSTNAME_KEY, hostname)
-        if message.constraints and not (self._has_checked_rules or needs_node(message)):
-            self._has_checked_rules = True
-            await session.call(warn_of_ignored_constraints(session.client))
         guard = SelfWaitGuard(session, message, is_decorated=is_decorated, deadline=deadline)
         try:
-            acquiring = _acquire_in_own_quota(guard, session.client, message, deadline)
-            allocation = await connection.thread.call(acquiring, discard)
+            allocation = await connection.thread.call(guard.acquire(), discard)
         except Rejected as error:
             try:
                 await session.call(check_pins(session.client, message, options, error))
@@ -284,24 +273,6 @@ class AllocationMixin(ManagerBase):
             return allocation
         allocation._detect_reuse()
         return hand_out(allocation, options.get("on_notice"))
-
-
-async def _acquire_in_own_quota(
-    guard: SelfWaitGuard,
-    client: Client,
-    message: allocator_pb2.AllocateRequest,
-    deadline: WaitDeadline,
-) -> Allocation:
-    """Name a tenant's quota for the default agent if the server, as before 0.6.0, does not choose it."""
-    try:
-        return await guard.acquire()
-    except Forbidden:
-        if message.agent_type or message.agent_id != default_agent_id():
-            raise
-        message.agent_type = await deadline.read(lambda: find_own_quota(client, message.agent_id))
-        if not message.agent_type:
-            raise
-    return await guard.acquire()
 
 
 class PendingAllocation(AsyncOnly, Coroutine[Any, Any, Allocation]):

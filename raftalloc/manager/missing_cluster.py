@@ -52,7 +52,6 @@ class AdvisingTransport:
     def __init__(self, inner: Transport) -> None:
         self._inner = inner
         self.stream = inner.stream
-        self.duplex = inner.duplex
         self.close = inner.close
 
     async def unary(

@@ -129,7 +129,7 @@ class RateLimitMixin(ManagerBase):
             The limit, with defaults filled in.
 
         Raises:
-            Rejected: The quota does not exist, or the cluster needs `raise_rules` first.
+            Rejected: The quota does not exist.
         """
         request = build_set_rate_limit_request(
             name,

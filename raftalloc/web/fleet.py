@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.api.v1 import events_pb2, fleet_pb2
+from raftalloc.api.v1 import fleet_pb2
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.web.arguments import parse_message
 
@@ -127,10 +127,4 @@ async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str
 
 async def find_history_start(client: Client, _arguments: Arguments) -> dict[str, int]:
     """Return the time from which past states are available, or 0 if there are no events."""
-    status = await client.admin.status()
-    if status.history_from_ms:
-        return {"start_ms": status.history_from_ms}
-    # Replicas before 0.4.0 do not report it.
-    request = events_pb2.ReadRequest(from_index=status.lowest_index, page_size=10)
-    page = await client.events.read(request)
-    return {"start_ms": page.events[0].at_ms if page.events else 0}
+    return {"start_ms": (await client.admin.status()).history_from_ms}

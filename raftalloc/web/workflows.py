@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.analytics.rollups.measures import DAY_MS
 from raftalloc.api.json_form import to_json
 from raftalloc.api.v1 import allocator_pb2, events_pb2, rollups_pb2, types_pb2
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.model import rejections
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.times import iso_time
@@ -93,12 +92,7 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
         raise InvalidRequest("workflow_id", "is required")
     request.page_size = ROWS_MAX
     history = await client.events.history(request)
-    try:
-        timeline = await _read_timeline(
-            client, events_pb2.TimelineRequest(**owner), request.from_ms
-        )
-    except UnknownMethod:  # Before 0.3.0.
-        timeline = events_pb2.TimelineResponse(complete_from_ms=history.to_ms)
+    timeline = await _read_timeline(client, events_pb2.TimelineRequest(**owner), request.from_ms)
     pending = await client.allocator.list(
         allocator_pb2.ListRequest(
             **owner, state=types_pb2.Allocation.STATE_WAITING, page_size=ROWS_MAX

@@ -9,26 +9,19 @@ import pytest
 from raftalloc import SyncResourceManager
 from raftalloc.agent import host
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.registration import merge_node, register_this_machine
+from raftalloc.agent.registration import register_this_machine
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.fleet_pb2 import NodeMerge, RegisterNodeRequest
 from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.core.state.fleet.inventory import Fleet
-from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.server.machines.reports import fit_report
 from raftalloc.server.servicers import fleet
-from raftalloc.server.wiring import components
 from tests.agent.fake_nvml import Card
 from tests.server.auth.support import run
 
 ALL = ["GPU-aa", "GPU-ab", "GPU-c"]
-
-
-@pytest.fixture(params=[RULES_VERSION, 5, 2])
-def any_rules(request, monkeypatch):
-    monkeypatch.setattr(components, "RULES_VERSION", request.param)
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +54,7 @@ def program(client, **options):
 
 def declare(client, node_id, **values):
     merge = NodeMerge(source=NodeMerge.SOURCE_OPERATOR)
-    return merge_node(client, RegisterNodeRequest(node_id=node_id, merge=merge, **values))
+    return client.fleet.register_node(RegisterNodeRequest(node_id=node_id, merge=merge, **values))
 
 
 async def nodes(client):
@@ -80,7 +73,7 @@ async def take_gpu(client):
 
 
 @pytest.mark.parametrize("offer", [register_this_machine, agent])
-def test_program_never_changes_an_offered_machine(any_rules, view, offer):
+def test_program_never_changes_an_offered_machine(view, offer):
     async def scenario(harness):
         view("0,1")
         await offer(harness.admin)
@@ -134,7 +127,7 @@ def test_clone_with_the_same_host_name_is_another_machine(view, cards):
 
 
 @pytest.mark.parametrize(("visible", "boot"), [("0,1", "2"), ("", "1")])
-def test_renamed_machine_keeps_its_node(any_rules, view, visible, boot):
+def test_renamed_machine_keeps_its_node(view, visible, boot):
     async def scenario(harness):
         view(visible)
         await register_this_machine(harness.admin)
@@ -169,7 +162,7 @@ def test_narrow_view_gives_each_declared_device_its_own_card(view):
     run(scenario)
 
 
-def test_operator_cannot_change_an_allocated_card(any_rules):
+def test_operator_cannot_change_an_allocated_card():
     async def scenario(harness):
         await declare(harness.admin, "box", devices=["H100"] * 2)
         held = await take_gpu(harness.admin)
@@ -181,7 +174,7 @@ def test_operator_cannot_change_an_allocated_card(any_rules):
     run(scenario)
 
 
-def test_lost_card_is_dropped_around_an_allocated_one(any_rules, cards):
+def test_lost_card_is_dropped_around_an_allocated_one(cards):
     async def scenario(harness):
         await agent(harness.admin)
         first = await take_gpu(harness.admin)
@@ -195,7 +188,7 @@ def test_lost_card_is_dropped_around_an_allocated_one(any_rules, cards):
 
 
 @pytest.mark.parametrize("offer", [register_this_machine, agent, program])
-def test_no_sequence_of_reports_grants_a_card_twice(any_rules, view, cards, offer):
+def test_no_sequence_of_reports_grants_a_card_twice(view, cards, offer):
     rng = random.Random(1)
     installed = list(cards)
 

@@ -7,15 +7,12 @@ import pytest
 
 from raftalloc.agent.machine import Machine
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.registration import build_report, find_node, merge_locally, merge_node
+from raftalloc.agent.registration import build_report, find_node, merge_locally
 from raftalloc.api.v1 import pools_pb2
 from raftalloc.api.v1.fleet_pb2 import NodeMerge, RegisterNodeRequest
 from raftalloc.client.client import Client
-from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Forbidden, InvalidRequest, Rejected
-from raftalloc.server.convert import requests
 from raftalloc.server.embedded import open_embedded
-from raftalloc.server.wiring import components
 from tests.server.auth.support import run as run_on_replica
 
 MACHINE = Machine(
@@ -45,29 +42,12 @@ async def register(client, *updates, node_id="box"):
         request = RegisterNodeRequest()
         request.CopyFrom(update)
         request.node_id = node_id
-        response = await merge_node(client, request)
+        response = await client.fleet.register_node(request)
     return response.node
 
 
-@pytest.fixture(params=[RULES_VERSION, 2, 1, "old server"])
-def rules_version(request, monkeypatch):
-    """Start new replicas on these rules. An old server also rejects `merge` as an unknown field."""
-
-    def parse_without_merge(message):
-        if message.HasField("merge"):
-            raise InvalidRequest("field 10", "is not a known field")
-        return requests.parse_register_node(message)
-
-    version = request.param
-    if version == "old server":
-        version = 2
-        monkeypatch.setattr(requests, "parse_registration", parse_without_merge)
-    monkeypatch.setattr(components, "RULES_VERSION", version)
-    return version
-
-
 @pytest.mark.slow
-def test_settings_survive_every_order_and_a_restart(rules_version, run, tmp_path):
+def test_settings_survive_every_order_and_a_restart(run, tmp_path):
     updates = [
         agent_report(capacity={"cpu": 1000, "disk": 0, "gpu": 0}, attributes={"pool": "secure"}),
         operator_update(
@@ -95,8 +75,6 @@ def test_settings_survive_every_order_and_a_restart(rules_version, run, tmp_path
                 client = Client(transport=replica.transport)
                 for number, order in enumerate(orders):
                     check(await register(client, *order, node_id=f"n{number}"))
-                status = await client.admin.status()
-                assert status.rules_version == rules_version
                 await client.admin.snapshot()
             finally:
                 await replica.close()
@@ -104,7 +82,7 @@ def test_settings_survive_every_order_and_a_restart(rules_version, run, tmp_path
     run(scenario())
 
 
-def test_running_agent_updates_only_discovered_values(rules_version, caplog):
+def test_running_agent_updates_only_discovered_values(caplog):
     async def scenario(harness):
         machines = [MACHINE, replace(MACHINE, capacity={"cpu": 4000, "memory": 2048})]
         agent = NodeAgent(harness.admin, discover_machine=lambda: machines.pop(0))
@@ -119,7 +97,7 @@ def test_running_agent_updates_only_discovered_values(rules_version, caplog):
     run_on_replica(scenario)
 
 
-def test_restarted_agent_drops_a_failed_gpu_but_a_program_does_not(rules_version):
+def test_restarted_agent_drops_a_failed_gpu_but_a_program_does_not():
     attributes = MACHINE.attributes | {"gpu.indices": "1", "kernel": "6.2"}
     smaller = replace(MACHINE, devices=("T4",), attributes=attributes)
 
@@ -132,7 +110,7 @@ def test_restarted_agent_drops_a_failed_gpu_but_a_program_does_not(rules_version
     run_on_replica(scenario)
 
 
-def test_plain_registration_replaces_and_survives_discovery(rules_version):
+def test_plain_registration_replaces_and_survives_discovery():
     async def scenario(harness):
         plain = RegisterNodeRequest(capacity={"cpu": 500}, static=True)
         node = await register(harness.admin, agent_report(attributes={"zone": "eu"}), plain)

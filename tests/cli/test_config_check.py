@@ -9,6 +9,7 @@ import pytest
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.cluster import config_check
 from raftalloc.client.stubs.services import AdminService
+from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.errors import RaftallocError
 
 
@@ -59,6 +60,17 @@ def test_unadded_replicas_are_named_without_a_current_file(check, monkeypatch, c
     monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
     printed = check(current=0, members=1, new=3)
     assert re.findall(r"(\w+) is not a member yet", printed) == named
+
+
+@pytest.mark.parametrize(("rules", "code"), [(PREVIOUS_RULES - 1, 2), (PREVIOUS_RULES, 0)])
+def test_only_the_previous_release_may_be_rolled(check, monkeypatch, rules, code):
+    status = admin_pb2.StatusResponse(replica_id="n2", version="0.0.1", rules_supported=rules)
+    statuses = {"n1": RaftallocError("down"), "n2": status}
+    monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
+    printed = check(current=3, members=3, new=3, code=code)
+    assert bool(
+        re.search(r"n2 runs 0\.0\.1.*stop all replicas.*maintenance=true", printed)
+    ) == bool(code)
 
 
 def test_a_cluster_that_is_down_can_be_repaired_but_not_shrunk(check):

@@ -18,9 +18,7 @@ FORMATS = {
 ENCODINGS = {
     "plain": str.encode,
     "bom": lambda text: text.encode("utf-8-sig"),
-    "utf-16": lambda text: text.encode("utf-16"),
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
-    "gzip": lambda text: gzip.compress(text.encode()),
 }
 ALIASES = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(9))
 INVALID = {
@@ -51,8 +49,10 @@ INVALID = {
     "hex.toml": ("a = 0x" + "f" * 5_000, ":1: a: is out of range"),
     "long-key.toml": ("a = 1\n" + "k" * 2_000 + " = 1", ":2: k+: is too long"),
     "large.yaml": ("# é\n" * 20_000 + "a: {b:1}\n", ":20001: 'b:1' is read as a key without"),
-    "large.gz": (gzip.compress(b"#" * (2 << 20)), "larger than"),
-    "cut.gz": (gzip.compress(b"a = 1")[:-9], "damaged gzip"),
+    "large.toml": (b"#" * (2 << 20), "larger than"),
+    "packed.gz": (gzip.compress(b"a = 1"), "save it as UTF-8, uncompressed"),
+    "utf-16.toml": ("a = 1".encode("utf-16"), ":1: is not UTF-8 text; save it as UTF-8"),
+    "cp1252.toml": ("a = 1\n# café".encode("cp1252"), ":2: is not UTF-8 text; save it as UTF-8"),
 }
 
 

@@ -3,14 +3,12 @@
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import allocator_pb2, events_pb2, quotas_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.core.access.scope import CLUSTER_WIDE
 from raftalloc.core.model.throttling.throttle import (
     AcquirePermit,
@@ -89,10 +87,6 @@ def test_tenants_that_share_a_workflow_name_see_only_their_own_part(monkeypatch)
         ] * 2
         (warning,) = (await workflows.describe_work(risk, dict(arguments)))["warnings"]
         assert "rejections" in warning
-
-        monkeypatch.setattr(risk.events, "timeline", AsyncMock(side_effect=UnknownMethod("old")))
-        work = await workflows.describe_work(risk, dict(arguments))
-        assert (len(work["rows"]), len(work["warnings"])) == (2, 1)
 
     run(scenario)
 

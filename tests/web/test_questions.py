@@ -337,20 +337,6 @@ def test_recurring_bookings_are_not_administrative_changes(site):
     expect(main).not_to_contain_text("ExtendSeries")
 
 
-def test_pages_drop_the_arguments_that_an_older_cluster_rejects(site):
-    def reply(route):
-        if route.request.post_data_json.keys() & {"daily", "excluded_events", "under"}:
-            route.fulfill(json={"error": {"field": "field 12", "message": "is not a known field"}})
-        else:
-            route.fallback()
-
-    with site.page.route(re.compile("query/(cost|audit|allocations)"), reply):
-        expect(cells(site.visit("allocations", quota="trainer"), "Agent")).to_have_text("trainer_9")
-        expect(figure(site.visit("cost", quota="risk"), "Charged to tenants")).to_have_text("4.00")
-        expect(cells(site.visit("audit", name="openai"), "Action")).to_have_text("SetRateLimit")
-        site.visit("nothing")
-
-
 def test_no_page_clips_a_number_or_overprints_text(site):
     links = site.page.locator("nav a").evaluate_all("all => all.map(a => a.pathname.slice(1))")
     pages = [

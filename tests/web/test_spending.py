@@ -190,24 +190,6 @@ def test_tokens_have_their_cost_beside_them(site, params, costs):
     expect(cells(site.visit("tokens", **params), "Cost")).to_have_text(costs)
 
 
-@pytest.mark.parametrize(
-    ("unpriced", "text"),
-    [({"name": "openai", "model": "large"}, "unpriced"), ({"name": "cpu"}, "0.00")],
-    ids=["calls", "resources"],
-)
-def test_an_older_cluster_without_costs_by_model_shows_unpriced_calls(site, unpriced, text):
-    report = analytics_pb2.CostResponse(
-        groups=[{"group": "evals", "incomplete": True}],
-        api_usage=[{"provider": "openai", "model": "large", "dimension": "input_tokens"}],
-        unpriced=[unpriced],
-    )
-    site.visit("nothing")
-    with serve(site.page, "cost", report):
-        main = site.visit("tokens", by="model", workflow="large")
-        expect(cells(main, "Cost")).to_have_text([text])
-        site.visit("nothing")
-
-
 def test_api_usage_has_one_row_with_a_cost_for_each_model(site, support):
     usage = panel(site.visit("cost", support), "API usage")
     expect(cells(usage, "Model")).to_contain_text(["large", "small"])

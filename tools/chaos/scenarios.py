@@ -44,7 +44,7 @@ from tools.chaos.observers import TENANT
 from tools.chaos.report import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import Awaitable, Callable
 
     from tools.chaos.calls import Calls
     from tools.chaos.cluster import ChaosCluster
@@ -214,7 +214,7 @@ class Scenarios:
             await self._call(allocate, _request("slot", NODE["cpu"], duration_ms=300, **wait))
 
     async def send_batches(self) -> None:
-        """Allocate in columns, largest first, as a spread gang and over a stream."""
+        """Allocate in columns, largest first, and as a spread gang."""
         service, call = self._tenant.allocator, self._call
         requests = [_request("secure", 100 * size) for size in (1, 3, 2)]
         rows = await call(service.allocate_many, requests)
@@ -227,16 +227,6 @@ class Scenarios:
         gang = _request("secure", 200, count=2, gang=True)
         gang.terms.gang_layout = types_pb2.Terms.GANG_LAYOUT_STRICT_SPREAD
         await call(service.allocate, gang)
-
-        async def each_request() -> AsyncIterator[allocator.AllocateRequest]:
-            for request in requests:
-                yield request
-
-        floor, began = self._calls.floor, time.monotonic()
-        stream = service.allocate_stream(each_request(), timeout=CALL_SECONDS)
-        async with contextlib.aclosing(stream):
-            async for response in stream:
-                self._calls.record(requests[0], response, floor, began)
 
     async def reserve_window(self) -> None:
         """Book most of a node, let other work compete for the pool, and draw all of the reservation."""

@@ -6,7 +6,7 @@
 - Readers: Linearizable reads, sent straight to each replica.
 - Watchers: All events, one agent's, two event types, and a tenant's own grants.
 - Two rate limiters: As many calls as a shared limit admits.
-- Scenarios (`tools/chaos/scenarios.py`): Resizing, migration, preemption, short waits, batches, streams, gangs,
+- Scenarios (`tools/chaos/scenarios.py`): Resizing, migration, preemption, short waits, batches, gangs,
   every kind of reservation, pool moves, autoscaling, node maintenance, budgets, permits, tokens, the audit
   trail, analytics, past states and simulations.
 

@@ -23,7 +23,9 @@ RELEASES = {
     "0.10.0": "61171db89d11eb783d796694eb127791a85a66d1",
     "0.11.0": "4b3214a83748de04d2f9a51d70e7c193dd2b2b37",
 }
-"""The commit of each version. Only add to this: every later version must run beside all of them."""
+"""The commit of each version. Only add to this: every later version must open the data of all of them."""
+LATEST_RELEASE = list(RELEASES)[-1]
+"""The only release whose replicas and clients run beside the working tree."""
 RULES_VERSIONS = {
     "0.1.0": 1,
     "0.2.0": 2,

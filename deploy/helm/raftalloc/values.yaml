@@ -35,7 +35,7 @@ config:
 # The contents of a set-up file, up to 128 KiB; see docs/guides/configure.md. A Job applies it on every
 # install and upgrade. It deletes nothing, and restarts no replica.
 setup: {}
-# Further environment variables of the replicas, such as OTEL_EXPORTER_OTLP_ENDPOINT.
+# Further environment variables of the replicas, such as OTEL_EXPORTER_OTLP_ENDPOINT or RAFTALLOC_UPGRADE_RULES.
 env: []
 # Further volumes of the replicas, such as one for config.storage.archive_dir. A claim template gives
 # each replica its own, but Kubernetes does not allow templates to change in a StatefulSet.

@@ -12,7 +12,7 @@ import typer
 
 from raftalloc.agent import host
 from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import devices, host
 from raftalloc.cli.job.supervisor import notify
-from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class UseMeter:
         self._peaks = {}
         self._window_s = 0.0
         if used and not self._allocation.lost:
-            # A report is optional, so neither an outage nor an older cluster may disturb the job.
+            # A report is optional, so its failure must not disturb the job.
             with suppress(RaftallocError, TimeoutError):
                 async with asyncio.timeout(REPORT_TIMEOUT_S):
                     await self._allocation.report_use(used, peak=peak, window=window_s)

@@ -131,9 +131,7 @@ class Autoscaler:
     async def _scale(self, pool: pools_pb2.Pool) -> None:
         spec = pool.spec
         size = pool.size
-        if (
-            size.retry_ms
-        ):  # From rules version 3 the cluster backs off, so a second delay is not needed.
+        if size.retry_ms:  # The cluster backs off, so a second delay is not needed.
             self._ordering.reset(spec.name)
         is_due = size.scaling_due and self._ordering.is_due(spec.name)
         if is_due:

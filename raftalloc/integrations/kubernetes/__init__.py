@@ -5,8 +5,7 @@ pod's resources from raftalloc. After the grant it *ungates* the pod, and kube-s
 node. The allocation then follows the pod, and is released once the pod is gone.
 
 An *agent* is the raftalloc agent ID of one pod or one pod group. A pod with neither the gate nor an
-allocation is *unmanaged*. Before rules version 3 an allocation cannot follow its pod, so the pod is
-*pinned* (`View.pins_pods`): its node affinity requires the granted node.
+allocation is *unmanaged*.
 
 Start with `scheduling.scheduler`. A package imports only from lower rows:
 

@@ -8,7 +8,6 @@ from email.utils import mktime_tz, parsedate_tz
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc import CallOutcome, ErrorScope
-from raftalloc.client.throttle.feedback import UNNAMED_MODEL
 from raftalloc.integrations.llm.payload import (
     COUNT_MAX,
     JsonObject,
@@ -138,7 +137,9 @@ def classify(
         if _names_model(error, model):
             return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay, ErrorScope.MODEL)
         if model and limits_per_model:
-            return Feedback(CallOutcome.RATE_LIMITED, UNNAMED_MODEL, delay, ErrorScope.MODEL)
+            return Feedback(
+                CallOutcome.RATE_LIMITED, "HTTP 429 that names no model", delay, ErrorScope.MODEL
+            )
         return Feedback(CallOutcome.RATE_LIMITED, "HTTP 429", delay)
     if status == 408 or status >= 500:
         return Feedback(CallOutcome.FAILURE, f"HTTP {status}", delay, ErrorScope.MODEL)

@@ -11,9 +11,7 @@ from raftalloc.api.v1.quotas_pb2 import (
     QuotaUsage,
 )
 from raftalloc.client.model.budgets import BudgetStatus
-from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.core.model.quotas.quota_spec import qualify_workflow
-from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -27,7 +25,10 @@ async def read_balance(
 ) -> JsonObject:
     """Return the budgets, nearest first. `scopes` has the quotas to which the caller is bound."""
     own = await client.quotas.get_quota_usage(GetQuotaUsageRequest(agent_type=quota))
-    visible = {quota: own.quota} | await _list_quotas(client, workflow)
+    request = ListQuotasRequest(with_implicit=True, workflow_id=workflow)
+    listed = await client.quotas.list_quotas(request)
+    visible = {quota: own.quota}
+    visible |= {each.agent_type: each for each in (*listed.quotas, *listed.ancestors)}
     chain = []
     while quota in visible:
         chain.append(quota)
@@ -40,19 +41,8 @@ async def read_balance(
         budgets += [_describe(name, workflow, BudgetStatus.of(each)) for each in covering]
         if name == tenant:
             account = qualify_workflow(workflow, tenant)
-    # An older server hides the quotas above a tenant, so the chain may end before the root.
+    # The chain ends before the root if the listing lacks one of its quotas.
     return {"budgets": budgets, "other_budgets_may_apply": bool(quota)}
-
-
-async def _list_quotas(client: Client, workflow: str) -> dict[str, QuotaUsage]:
-    request = ListQuotasRequest(with_implicit=True, workflow_id=workflow)
-    try:
-        listed = await client.quotas.list_quotas(request)
-    except RaftallocError as error:
-        if is_unknown_field(error):
-            return {}
-        raise
-    return {each.agent_type: each for each in (*listed.quotas, *listed.ancestors)}
 
 
 def _workflow_budgets(usage: QuotaUsage, account: str) -> list[BudgetUsage]:

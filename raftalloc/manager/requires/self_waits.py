@@ -19,7 +19,7 @@ from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
 from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
 from raftalloc.client.model.results import Refusal
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, Unavailable
+from raftalloc.errors import RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
 
 if TYPE_CHECKING:
@@ -299,11 +299,7 @@ async def _explain(
     session: Session, question: allocator_pb2.ExplainRequest
 ) -> allocator_pb2.ExplainResponse:
     question.without_estimate = True
-    try:
-        return await session.client.allocator.explain(question)
-    except InvalidRequest:  # An older server does not know the field.
-        question.without_estimate = False
-        return await session.client.allocator.explain(question)
+    return await session.client.allocator.explain(question)
 
 
 def _kinds(allocation: Allocation | None) -> set[str]:

@@ -12,8 +12,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from typing import Final, Self, TypeVar
 
-from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.client.stubs.services import EventsService, FleetService

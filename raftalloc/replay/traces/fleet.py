@@ -60,7 +60,7 @@ def read_fleet(source: str, *, warn: Warn = log_warning) -> list[NodeSpec]:
 def _from_file(path: str, warn: Warn) -> list[NodeSpec]:
     nodes: list[NodeSpec] = []
     lines: dict[str, int] = {}
-    with open_lines(path, warn) as text:
+    with open_lines(path) as text:
         _, table, rows = read_table(path, text, [SCHEMA], warn)
         for row in rows:
             spec = _parse_node(row)

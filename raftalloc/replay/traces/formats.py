@@ -21,7 +21,7 @@ _SERIAL_DATES_MS: Final = range(40_179_000, 51_136_000)
 
 def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning) -> Iterator[Task]:
     """Yield at most `limit` tasks in file order. Raise InvalidRequest if the file is invalid."""
-    with open_lines(path, warn) as rest:
+    with open_lines(path) as rest:
         sample = list(islice(rest, _SAMPLE_LINES))
         lines = chain(sample, rest)
         if swf.is_swf(path, sample):

@@ -50,7 +50,7 @@ def read_series(
 
     With `step_ms`, the rows are that far apart and need no times.
     """
-    with open_lines(path, warn) as lines:
+    with open_lines(path) as lines:
         sample = list(islice(lines, HEADER_LINES_MAX))
         time, value = choose_columns(
             path, sample, time_column, value_column, needs_time=not step_ms

@@ -65,7 +65,7 @@ def other_nodes(fleet: Fleet, node_id: str, machine: Mapping[str, str]) -> list[
 def choose_node_id(fleet: Fleet, command: MergeNode) -> str:
     """Return the node that a report belongs to. Raises InvalidRequest for a second whole machine."""
     machine = dict(reported_node(command).attributes)
-    # A client before 0.6.0 has no boot ID, and would send its heartbeats for the ID that it chose.
+    # A plain gRPC client may report no boot ID, and would send its heartbeats for the ID that it chose.
     if fleet.find(command.node_id) or BOOT_ID not in machine:
         return command.node_id
     for node in other_nodes(fleet, command.node_id, machine):

@@ -326,7 +326,7 @@ class ThrottleServicer(ThrottleReads):
         route = find_route(state, provider_name(state, caller), caller, call.principal)
         if isinstance(route, Route) and route.provider.counts_running(route.scopes):
             problem = f"is required, because {route.provider.name} has a concurrency limit"
-            raise InvalidRequest("running", problem, "upgrade the client to 0.3.0 or later")
+            raise InvalidRequest("running", problem, "report the number of calls in flight")
 
 
 def _is_waiting_futile(throttled: Throttled, command: AcquirePermit) -> bool:

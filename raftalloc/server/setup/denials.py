@@ -12,7 +12,6 @@ from raftalloc.client.client import Client
 from raftalloc.config import Config
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.rules import RULES_10
 from raftalloc.server.convert import access as convert
 from raftalloc.server.setup.handler import (
     Context,
@@ -25,11 +24,6 @@ from raftalloc.server.setup.handler import (
 )
 
 _EMPTY_SCOPE: Final = "(former principal)"
-
-
-async def can_export(client: Client) -> bool:
-    """Return False while the cluster may still run a release that rejects a file with these sections."""
-    return (await client.admin.status()).rules_version >= RULES_10
 
 
 class DenialHandler(Handler[Request]):

@@ -10,7 +10,6 @@ from raftalloc.api.pooled_providers import describe_pooling
 from raftalloc.api.v1 import fleet_pb2, pools_pb2
 from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
 from raftalloc.client.client import Client
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import Config
 from raftalloc.core.model import quantities
 from raftalloc.core.model.cluster import access
@@ -180,10 +179,7 @@ def _from_layer(node: fleet_pb2.Node, values: Mapping[str, str]) -> RegisterNode
 
 
 async def _elastic_node_ids(client: Client) -> set[str]:
-    try:
-        specs = [each.spec for each in (await client.pools.list_pools()).pools]
-    except UnknownMethod:
-        return set()
+    specs = [each.spec for each in (await client.pools.list_pools()).pools]
     requests = (
         pools_pb2.GetPoolRequest(name=each.name) for each in specs if each.HasField("elastic")
     )

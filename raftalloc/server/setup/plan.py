@@ -10,7 +10,6 @@ and rate limits below its own quota.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -18,10 +17,9 @@ from typing import Any
 from google.protobuf.message import Message
 
 from raftalloc.api.v1 import access_pb2
-from raftalloc.client.client import IN_PROCESS, Client
+from raftalloc.client.client import Client
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.setup import ConfigChange
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import check_kinds, check_names_in_file, check_subtypes
 from raftalloc.config import Config
 from raftalloc.config.document import flatten
@@ -29,7 +27,7 @@ from raftalloc.core.model.cluster.access import MANAGE_ACCESS, MANAGE_QUOTAS
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.fleet.offers import offered_kinds
 from raftalloc.core.model.rejections import RULES_UNKNOWN
-from raftalloc.core.model.required_rules import required_rules
+from raftalloc.core.model.required_rules import RULES_REMEDY, required_rules
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import Forbidden, Rejected
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
@@ -89,19 +87,16 @@ class Plan:
         context = self._context
         deletions = list[_Write]()
         if self._needed:
-            with suppress(UnknownMethod):
-                identity = await client.access.who_am_i()
-                context.principal = identity.principal
-                self._grants = identity.grants
-                context.manages_access = any(
-                    MANAGE_ACCESS in each.permissions for each in identity.grants
-                )
-                scopes = tuple(
-                    each.binding.quota
-                    for each in identity.grants
-                    if MANAGE_QUOTAS in each.permissions
-                )
-                context.delegated = scopes if all(scopes) else ()
+            identity = await client.access.who_am_i()
+            context.principal = identity.principal
+            self._grants = identity.grants
+            context.manages_access = any(
+                MANAGE_ACCESS in each.permissions for each in identity.grants
+            )
+            scopes = tuple(
+                each.binding.quota for each in identity.grants if MANAGE_QUOTAS in each.permissions
+            )
+            context.delegated = scopes if all(scopes) else ()
         if "reservations" in self._wanted:
             context.now_ms = (await client.admin.status()).clock_ms
         for handler in (each for each in self._handlers if each.section in self._needed):
@@ -143,9 +138,7 @@ class Plan:
 
     async def check_allowed(self, client: Client) -> None:
         """Raise Forbidden or Rejected if the caller's roles or the cluster's rules bar a change."""
-        # An embedded replica raises its rules by itself.
-        is_embedded = client.endpoints == (IN_PROCESS,)
-        version = None if is_embedded else (await client.admin.status()).rules_version
+        version = (await client.admin.status()).rules_version
         for write in self._writes:
             handler = write.handler
             title = write.changes[0].title
@@ -161,10 +154,9 @@ class Plan:
             result = self._context.result[handler.section]
             requests = [result[name].request for name in write.step.names if name in result]
             needed = max(map(required_rules, handler.commands(requests))) if requests else 0
-            if version is not None and needed > version:
+            if needed > version:
                 message = f"cannot {title}: it requires rules version {needed}; nothing was changed"
-                remedy = f"upgrade every replica, then run `raftalloc admin raise-rules {needed}`"
-                raise Rejected(RULES_UNKNOWN, message, remedy=remedy)
+                raise Rejected(RULES_UNKNOWN, message, remedy=RULES_REMEDY)
 
     async def apply(
         self, client: Client, on_change: Callable[[ConfigChange], None]

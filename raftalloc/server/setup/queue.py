@@ -59,7 +59,7 @@ class QueueHandler(Handler[SetQueueRequest]):
         old = context.current[self.section][""].settings
         new = wanted[""].settings
         context.notes += queue_warnings(context.config)
-        # An older cluster rejects even the default of an option that it does not have.
+        # During an upgrade, a replica rejects even the default of an option that it does not have.
         differing = {key: value for key, value in new.items() if value != old[key]}
         # Fair Tree would otherwise get its default half-life, although the file turns that off.
         is_fair_tree = parse_set_queue(wanted[""].request).order in FAIR_TREE_ORDERS

@@ -24,7 +24,6 @@ from raftalloc.config.source import Section
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.quantities import base_kind, unit_scale
-from raftalloc.core.model.rules import RULES_9
 from raftalloc.core.model.throttling.throttle import (
     AdaptivePolicy,
     BreakerPolicy,
@@ -82,7 +81,7 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         known = {"", ROOT, DEFAULT, *context.result["quotas"]}
         for name, entry in wanted.items():
             if entry.request.quota in known or name in current:
-                entry.request.implicit_quota = False  # Older rules then accept it too.
+                entry.request.implicit_quota = False
             elif not entry.request.implicit_quota:
                 raise entry.error("", "quota not found", "define it under `limits`")
             context.notes += pattern_warnings(entry.request)
@@ -140,12 +139,6 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                 each_agent=request.each_agent,
             )
         )
-
-
-async def hides_nested(entries: Entries[RateLimit], client: Client) -> bool:
-    """Return whether limits may be nested without saying so, as on a server of release 0.9.0."""
-    can_nest = any(each.request.each_agent for each in entries.values())
-    return can_nest and (await client.admin.status()).rules_supported == RULES_9
 
 
 async def _mark_implicit_quotas(limits: list[RateLimit], client: Client) -> None:

@@ -1,7 +1,7 @@
 """Make clients reconnect when this replica has been unable to serve them for longer than an election.
 
 A load balancer keeps established connections when a health check fails, and gRPC keeps a connection that
-returns errors. Clients since 0.4.0 redial by themselves. For all others, the replica closes the connection
+returns errors. The Python client redials by itself. For plain gRPC clients, the replica closes the connection
 on which it refused a call. Status, health and recovery calls are not refused, so their connections stay.
 
 grpcio cannot close one connection, so its socket is found by the peer's address and shut down.

@@ -27,15 +27,6 @@ export function queryAt(name, args = {}) {
   return query(name, route.at ? { ...args, at_time_ms: route.at } : args);
 }
 
-/** Returns whether a query failed because the cluster is too old for one of its arguments. */
-export const isUnsupported = (result) => /^field \d+$/.test(result.error?.field);
-
-/** Like `query`, but leaves out the `newer` arguments if the cluster's version does not know them. */
-export function queryIfSupported(name, args, newer) {
-  const result = query(name, { ...args, ...newer });
-  return isUnsupported(result) ? query(name, args) : result;
-}
-
 /** Runs `view`, then drops the queries that it no longer uses and starts the new ones. */
 export function track(view) {
   [previousResults, results] = [results, new Map()];

@@ -19,7 +19,6 @@ from raftalloc.integrations.kubernetes.model.admission import project_resource_q
 from raftalloc.integrations.kubernetes.model.jobs import project_job
 from raftalloc.integrations.kubernetes.model.nodes import project_node
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
-from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
 from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.placement.handover import Approval
 from raftalloc.integrations.kubernetes.placement.preemptors import PreemptorReview
@@ -57,7 +56,6 @@ class Controller:
         for name in ("evict", "evict_untracked", "untrack"):
             monkeypatch.setattr(pod_actions, name, getattr(self.actions, name))
         view = self.view = View(AsyncMock(), AsyncMock(), "test")
-        view.pins_pods = False
         view.client.allocator.explain.return_value = ExplainResponse()
         view.restrictions.read = AsyncMock(return_value=SimpleNamespace(closed=self.closed))
         view.nodes.store("node", project_node(listed_node()))
@@ -468,16 +466,15 @@ def test_own_cordon_stays_during_a_maintenance_window(controller, monkeypatch, i
         attributes={naming.CLUSTER_ATTRIBUTE: "test", naming.CORDON_ATTRIBUTE: "unschedulable"},
         maintenance=[{"open": is_open}],
     )
-    merge = AsyncMock()
+    register = controller.view.client.fleet.register_node = AsyncMock()
     monkeypatch.setattr(discovery, "find_node", AsyncMock(return_value=registered))
-    monkeypatch.setattr(discovery, "merge_node", merge)
     controller.view.nodes.problem = controller.view.pods.problem = ""
     nodes = discovery.NodeDiscovery(controller.view)
     nodes.queue = Mock()
     controller.run(nodes.reconcile("node"))
     assert controller.view.client.fleet.uncordon.called != is_open
     assert (
-        naming.CORDON_ATTRIBUTE in merge.call_args.args[1].merge.discovered.attributes
+        naming.CORDON_ATTRIBUTE in register.call_args.args[0].merge.discovered.attributes
     ) == is_open
     assert nodes.queue.add_after.called == is_open
 
@@ -491,21 +488,6 @@ def test_survivor_waits_for_a_replacement_throughout_the_back_off(controller):
     assert "Requeued" not in controller.events
     controller.serve(job, after=BIND_SECONDS)
     assert "Requeued" in controller.events
-
-
-def test_pods_are_pinned_to_the_granted_node_until_rules_3(controller):
-    view, job = controller.view, controller.add_job()
-    pod = controller.add_pod("gated", job)
-    view.pins_pods = True
-    view.client.admin.status.return_value = SimpleNamespace(rules_version=2)
-    controller.run(view.check_rules())
-    affinity = controller.run(AffinityBuilder(view).build(pod, *controller.grant(job, 1), ()))
-    only_node = {"key": "metadata.name", "operator": "In", "values": ["node"]}
-    assert affinity[REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [only_node]}]}
-
-    view.client.admin.status.return_value = SimpleNamespace(rules_version=3)
-    controller.run(view.check_rules())
-    assert not view.pins_pods
 
 
 @pytest.mark.parametrize("key", ["containerStatuses", "initContainerStatuses"])

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from raftalloc.integrations.kubernetes.apiserver.api import Api, ApiError
-from raftalloc.integrations.kubernetes.election import lease, rollout
+from raftalloc.integrations.kubernetes.election import lease
 from tests.integrations.kubernetes.chart import CHART
 from tests.integrations.kubernetes.jobs import finish, job_status, queue_job, terminating
 from tests.integrations.kubernetes.site import Site
@@ -188,64 +188,6 @@ def test_instance_whose_role_lacks_leases_acts_without_one(instances, plane, nam
 
     asyncio.run(scenario())
     assert instances.log == ["a starts", "a stops"]
-
-
-def add_pod(plane, namespace, name, owner, **fields):
-    """Create a pod on a node, as the ReplicaSet `owner` would."""
-    reference = {"apiVersion": "test/v1", "kind": "ReplicaSet", "name": owner, "uid": owner}
-    labels = {"pod-template-hash": owner.rpartition("-")[2]}
-    metadata = {"name": name, "labels": labels, "ownerReferences": [reference]}
-    spec = {"nodeName": "none", "containers": [{"name": "main", "image": "none"}], **fields}
-    plane.create(f"api/v1/namespaces/{namespace}/pods", {"metadata": metadata, "spec": spec})
-
-
-def test_new_pod_stands_by_until_the_older_revision_has_ended(
-    instances, plane, namespace, monkeypatch
-):
-    monkeypatch.setattr(rollout.socket, "gethostname", lambda: "own")
-    older = {"old": "ctl-1", "stuck": "ctl-1", "peer": "ctl-2", "foreign": "ctl-ui-1"}
-    for name, owner in older.items():
-        add_pod(plane, namespace, name, owner)
-    time.sleep(1)  # Creation times are in seconds.
-    add_pod(plane, namespace, "own", "ctl-2")
-    add_pod(plane, namespace, "next", "ctl-3")
-    pods = f"api/v1/namespaces/{namespace}/pods"
-    plane.delete(f"{pods}/old", gracePeriodSeconds=3600)
-    plane.delete(f"{pods}/stuck", gracePeriodSeconds=1)
-
-    async def scenario():
-        async with instances.run("a"), aclosing(Api(instances.kubeconfig)) as api:
-            assert "old" in await rollout.find_predecessors(api)
-            assert not instances.log
-            plane.remove_pod(namespace, "old")
-            await until(lambda: instances.log)
-
-    asyncio.run(scenario())
-
-
-def test_pod_does_not_wait_for_a_stuck_rollout(instances, plane, namespace, monkeypatch):
-    """A pod of the working revision is replaced, as by a drain, and is then the newest."""
-    monkeypatch.setattr(rollout.socket, "gethostname", lambda: "own")
-    states = {
-        "bad-image": {"waiting": {"reason": "ImagePullBackOff"}},
-        "crashed": {"terminated": {"exitCode": 2}},
-        "running": {"running": {}},
-    }
-    for name, state in states.items():
-        add_pod(plane, namespace, name, "ctl-2")
-        status = {"containerStatuses": [{"name": "main", "state": state}]}
-        plane.patch(f"api/v1/namespaces/{namespace}/pods/{name}/status", {"status": status})
-    add_pod(plane, namespace, "unschedulable", "ctl-2", nodeSelector={"no": "node"}, nodeName="")
-    time.sleep(1)  # Creation times are in seconds.
-    add_pod(plane, namespace, "own", "ctl-1")
-
-    async def scenario():
-        async with instances.run("a"), aclosing(Api(instances.kubeconfig)) as api:
-            assert await rollout.find_predecessors(api) == ["running"]
-            plane.remove_pod(namespace, "running")
-            await until(lambda: instances.log)
-
-    asyncio.run(scenario())
 
 
 def is_acting(controller):

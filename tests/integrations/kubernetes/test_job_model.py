@@ -71,13 +71,12 @@ def test_a_job_asks_only_for_its_remaining_pods(spec, status, wanted):
 @pytest.mark.parametrize(("shapes", "roles"), [(33, 33), (34, 1)])
 def test_too_many_shapes_share_a_role(shapes, roles):
     pods = [job(pod={"containers": [container(cpu=n + 1)]}).pod for n in range(shapes)]
-    assert len(build_demand(pods, has_roles=True).roles) == roles
+    assert len(build_demand(pods).roles) == roles
 
 
-def test_members_with_different_tolerations_need_new_rules():
+def test_members_with_different_tolerations_form_a_gang():
     pods = [job(parallelism=2, pod={"tolerations": [{"key": key}]}).pod for key in "ab"]
     assert form_gang(pods, []).pods == pods
-    assert "raise-rules" in form_gang(pods, [], may_differ=False).obstacle
 
 
 @pytest.mark.parametrize(

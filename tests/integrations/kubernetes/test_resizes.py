@@ -63,7 +63,6 @@ def test_only_an_applied_resize_evicts(
     monkeypatch.setattr(supervisor, "REJECTION_SECONDS", 0)
     monkeypatch.setattr(pod_actions, "evict", AsyncMock())
     view = View(AsyncMock(), AsyncMock(), "test")
-    view.pins_pods = False
     view.client.allocator.resize.side_effect = view.client.allocator.rebind.side_effect = charge
     metadata = {"namespace": "team", "name": "pod", "uid": "pod", "creationTimestamp": ""}
     metadata["annotations"] = {ALLOCATION_ANNOTATION: "1"}

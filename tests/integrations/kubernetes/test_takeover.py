@@ -1,16 +1,14 @@
-"""An upgrade from the released controller and replicas, and a restore, with pods running and waiting."""
+"""An upgrade from the released controller, and a restore, with pods running and waiting."""
 
 import os
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 
 import pytest
 
 from raftalloc.api.v1.types_pb2 import PRIORITY_HIGH
 from raftalloc.integrations.kubernetes.model.naming import JOB_FINALIZER
-from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
 from tests.integrations.kubernetes.jobs import (
     GPU_TAINT,
     finish,
@@ -23,9 +21,10 @@ from tests.integrations.kubernetes.jobs import (
     terminating,
 )
 from tests.integrations.kubernetes.site import LIVE, Site, admin_environment, cli
-from tests.marks import release_source, upgrade_sources
+from tests.marks import release_source
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
+from tools.support.releases import LATEST_RELEASE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -41,14 +40,6 @@ COMPLETIONS = {
 """The Jobs that are taken over, named after their state."""
 
 
-def is_pinned(site, name):
-    return REQUIRED in site.pods()[name]["spec"]["affinity"]["nodeAffinity"]
-
-
-def minor(version):
-    return int(version.split(".")[1])
-
-
 def use_release(version, monkeypatch):
     """Make child processes run a release's code, until `monkeypatch` is undone."""
     released = release_source(version)
@@ -57,20 +48,19 @@ def use_release(version, monkeypatch):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", [each for each in upgrade_sources() if minor(each) >= 3])
 def test_jobs_of_the_released_controller_finish_under_the_new_one(
-    version, plane, namespace, tmp_path, monkeypatch, request
+    plane, namespace, tmp_path, monkeypatch, request
 ):
-    use_release(version, monkeypatch)
+    use_release(LATEST_RELEASE, monkeypatch)
     with deployment(tmp_path / "cluster") as system:
         system.start_controller(plane.kubeconfig)
         monkeypatch.undo()
         site = Site(plane, system, namespace)
         request.addfinalizer(lambda: remove_jobs_and_nodes(site))
-        leave_jobs_in_every_state(site, version)
+        leave_jobs_in_every_state(site)
 
         controller = system.start_controller(plane.kubeconfig)
-        label_job(site, "waiting", "high")  # Replicas before 0.5.0 cannot change a priority.
+        label_job(site, "waiting", "high")
         eventually(lambda: PRIORITY_HIGH in {each.priority for each in site.allocations()})
         eventually(lambda: all(map(is_tracked, map(site.pods().get, site.placed()))))
 
@@ -87,7 +77,7 @@ def test_jobs_of_the_released_controller_finish_under_the_new_one(
         assert "Traceback" not in controller.log.read_text()
 
 
-def leave_jobs_in_every_state(site, version):
+def leave_jobs_in_every_state(site):
     """Bring each Job of `COMPLETIONS` into its state, and kill the controller."""
 
     def add(name, count, node="", **spec):
@@ -105,8 +95,7 @@ def leave_jobs_in_every_state(site, version):
     add("requeued", 1)
     site.add_node({"job": "granted"}, cpu=1)
     site.add_pod("blocker", select={"job": "granted"})
-    # Before 0.5.0, the GPU taint alone got a Job rejected.
-    taint = GPU_TAINT if minor(version) < 5 else {"key": "closed", "effect": "NoSchedule"}
+    taint = {"key": "closed", "effect": "NoSchedule"}
     gpu_node = site.add_node({"job": "rejected"}, gpu=1, taints=[taint])
     site.await_agreement(7)
     add("waiting", 2, node="sweep")
@@ -187,54 +176,3 @@ def test_running_pods_are_charged_again_after_a_restore(plane, namespace, tmp_pa
         assert not terminating(site)
         finish(site)
         eventually(lambda: running_jobs(site) == {"second"})
-
-
-@pytest.mark.heavy
-@pytest.mark.timeout(600)
-def test_the_controller_takes_over_from_the_released_one(
-    plane, namespace, tmp_path, monkeypatch, request
-):
-    use_release("0.2.0", monkeypatch)
-    with deployment(tmp_path / "cluster") as system:
-        system.start_controller(plane.kubeconfig)
-        monkeypatch.undo()
-        site, cluster = Site(plane, system, namespace), system.cluster
-        node = site.add_node(cpu=4)
-        request.addfinalizer(lambda: plane.delete(f"api/v1/nodes/{node}"))
-        site.add_pod("stays")
-        site.add_pod("ends")
-        for name in ("member-1", "member-2"):
-            site.add_pod(name, group="pair", size=2)
-        site.await_agreement(4)
-        for name in ("first", "second"):
-            site.add_pod(name)
-            site.await_event(name, "Queued")
-        before = {each.id: each for each in site.allocations()}
-
-        system.kill_controller()
-        controller = system.start_controller(plane.kubeconfig)
-        site.remove("ends")
-        site.await_node("first")
-        assert is_pinned(site, "first")
-        assert "raise-rules" in controller.log.read_text()
-
-        system.run(cluster.stop())
-        cluster.start()
-        system.run(cluster.wait_responsive())
-        eventually(lambda: raise_rules(system))
-        site.remove("first")
-        site.await_node("second")
-        assert not is_pinned(site, "second")
-        site.await_agreement(4)
-        for each in site.allocations():
-            assert before[each.id].fencing_token in (0, each.fencing_token)
-        assert not any(map(site.is_deleting, site.pods()))
-        assert "Traceback" not in controller.log.read_text()
-
-
-def raise_rules(system):
-    """Return True once every replica knows that all are upgraded, and has switched."""
-    with suppress(AssertionError):
-        cli(system, "admin raise-rules 3")
-        statuses = (system.client.admin.status(endpoint=each) for each in system.cluster.endpoints)
-        return all(system.run(each).rules_version >= 3 for each in statuses)

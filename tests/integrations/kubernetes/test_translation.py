@@ -54,7 +54,7 @@ def pod(name="p", *, notes=None, metadata=None, status=None, **spec):
 
 
 def command(gated, taints=()):
-    return parse_allocate(build_demand([gated]).to_request(gated.agent, "c", taints, ()), 1)
+    return parse_allocate(build_demand([gated]).to_request(gated.agent, "c", taints), 1)
 
 
 def sidecar(**resources):

@@ -34,7 +34,6 @@ class LossyTransport:
         self._every = every
         self.calls = 0
         self.stream = transport.stream
-        self.duplex = transport.duplex
         self.close = transport.close
 
     async def unary(self, method, request, response_type, *, timeout, metadata=()):

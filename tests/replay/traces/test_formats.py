@@ -24,8 +24,7 @@ VARIANTS = {
     "units": (CLEAN.replace("1024", "1Gi").replace(",90,", ",00:01:30,"), ""),
     "gzip and BOM": (gzip.compress(CLEAN.encode("utf-8-sig")), ""),
     "separate accents": (CLEAN.replace("é", "e\u0301"), ""),
-    "UTF-16": (CLEAN.encode("utf-16"), ""),
-    "Windows-1252": (CLEAN.encode("cp1252"), "Windows-1252"),
+    "concatenated exports": (CLEAN.replace("\netl", "\n\ufeffetl"), ""),
     "total": (CLEAN + "Total,1,97,3500,1280,4,1,\n", "line 4: skipped a total"),
     "misspelled column": (CLEAN.replace("\n", ",priorty\n"), "did you mean priority"),
 }
@@ -60,6 +59,20 @@ def test_variants_equal_the_clean_file(read, content, warning):
 )
 def test_likely_misreads_get_a_warning(read, content, warning):
     assert warning in read(content)[1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32", "cp1252"])
+@pytest.mark.parametrize(
+    "text", [CLEAN, HEADER + "etl,0,9,500,256,1,0,\n" * 999 + ROWS], ids=["short", "long"]
+)
+def test_other_encodings_are_refused_with_the_remedy(read, text, encoding):
+    with pytest.raises(InvalidRequest, match=r"is not UTF-8 text.*save it as UTF-8"):
+        read(text.encode(encoding))
+
+
+def test_a_workbook_is_refused_with_the_remedy(read):
+    with pytest.raises(InvalidRequest, match="export a workbook"):
+        read(b"PK\x03\x04\x14\x00\x06\x00")
 
 
 def test_a_job_may_be_called_sum(read):

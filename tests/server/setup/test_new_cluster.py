@@ -1,12 +1,11 @@
 """A new cluster that is set up from an export denies what the old one denied."""
 
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc import Forbidden
-from raftalloc.api.v1 import access_pb2, admin_pb2, quotas_pb2, reservations_pb2
+from raftalloc.api.v1 import quotas_pb2, reservations_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.config import load_config
@@ -78,98 +77,6 @@ def test_reservation_keeps_its_owner_whom_a_tenant_cannot_choose(tmp_path):
             await scoped_admin.reservations.reserve(request)
 
     auth.run(scenario)
-
-
-def test_export_warns_of_a_server_that_does_not_list_nested_limits():
-    warnings = []
-
-    async def scenario(source):
-        client = source.admin
-        request = build_set_rate_limit_request(
-            "crm", requests="5/s", quota="default", each_agent=True
-        )
-        await client.throttle.set_limit(request)
-        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_supported=9))
-        await export_setup(client, warnings.append)
-
-    auth.run(scenario)
-    assert "are nested" in warnings[0]
-
-
-def test_export_under_older_rules_has_no_section_that_older_releases_reject():
-    warnings = []
-
-    async def scenario(source):
-        client = source.admin
-        await client.access.revoke_certificate(access_pb2.RevokeCertificateRequest(serial="ab"))
-        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
-        assert "revoked_certificates" not in await export_setup(client, warnings.append)
-
-    auth.run(scenario)
-    assert "raise-rules 10" in warnings[0]
-
-
-def test_export_under_older_rules_keeps_the_tenant_of_a_deleted_quota_confined(tmp_path):
-    warnings = []
-
-    async def scenario(source):
-        client = source.admin
-        await source.add_quota("customer")
-        await source.add_quota("gone", "customer")
-        await source.bind("gus", "agent", quota="gone")
-        await client.quotas.delete_quota(quotas_pb2.DeleteQuotaRequest(agent_type="gone"))
-        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
-        async with copy_of(source, tmp_path, warnings.append) as target:
-            bindings = (await target.admin.access.list_access()).bindings
-        assert [each.quota for each in bindings if each.principal == "gus"] == ["gone"]
-
-    auth.run(scenario)
-    assert "kept bindings to deleted quotas" in warnings[0]
-
-
-def test_export_under_older_rules_omits_owners_and_implicit_quotas():
-    warnings = []
-    request = build_reserve_request(
-        name="burst",
-        workflow_id="w",
-        agent_type="risk",
-        resources={"cpu": 1},
-        duration="1h",
-        on_trigger="go",
-    )
-
-    async def scenario(source):
-        client = source.admin
-        await source.add_node("box")
-        await source.add_quota("risk")
-        tenant = await source.as_principal("tina", "agent", quota="risk")
-        await tenant.reservations.reserve(request)
-        await client.allocator.allocate(auth.request("crawl"))
-        limit = build_set_rate_limit_request("crm", requests="5/s", quota="crawl")
-        await client.throttle.set_limit(limit)
-        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
-        document = await export_setup(client, warnings.append)
-        assert not {"owner", "limited_protection"} & document["reservations"]["burst"].keys()
-        assert document["rate_limits"]["crm"]["quotas"] == {"crawl": {"requests": "5/s"}}
-
-    auth.run(scenario)
-    assert "left out `implicit`, `limited_protection`, `owner`" in warnings[0]
-
-
-def test_export_under_older_rules_keeps_nested_with_a_warning():
-    warnings = []
-
-    async def scenario(source):
-        client = source.admin
-        request = build_set_rate_limit_request(
-            "crm", requests="5/s", quota="default", each_agent=True, nested=True
-        )
-        await client.throttle.set_limit(request)
-        client.admin.status = AsyncMock(return_value=admin_pb2.StatusResponse(rules_version=9))
-        assert "nested" in to_yaml(await export_setup(client, warnings.append))
-
-    auth.run(scenario)
-    assert "`nested`" in warnings[0]
 
 
 async def apply_reservation(client, directory, **settings):

@@ -27,14 +27,12 @@ from raftalloc.client.model.prices import (
     to_price_list,
 )
 from raftalloc.client.model.usage import parse_rates
-from raftalloc.client.rpc.status import is_unknown_field
 from raftalloc.client.stubs.prices import edit_prices, rewrite_prices
 from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.calendars import format_utc
-from raftalloc.core.model.rejections import RULES_UNKNOWN
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.runtime.system import SystemClock
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote
@@ -195,12 +193,6 @@ def import_prices(
         if currency.upper() not in LIST_CURRENCIES:
             problem = f"is {quote(currency)}, but list prices are in {source.CURRENCY}"
             raise InvalidRequest("currency", problem, "convert them and use `raftalloc price set`")
-        try:
-            return await edit_prices(client.analytics, imported.merge_into, currency)
-        except RaftallocError as error:
-            if not (is_unknown_field(error) or getattr(error, "code", "") == RULES_UNKNOWN):
-                raise
-        imported.has_sources = False
         return await edit_prices(client.analytics, imported.merge_into, currency)
 
     def print_text() -> None:

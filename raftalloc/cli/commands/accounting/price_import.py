@@ -25,7 +25,6 @@ class ImportedPrices:
         provider: The provider's ID in genai-prices.
         lenders: For each model that was named, the listed one whose prices it takes.
         flat: The prices for callers that do not compute a call's cost.
-        has_sources: Whether the cluster can mark prices as imported.
     """
 
     limit: str
@@ -33,7 +32,6 @@ class ImportedPrices:
     lenders: dict[str, str]
     flat: list[TokenRate]
     effective_ms: int
-    has_sources: bool = True
     _kept_models: set[str] = field(default_factory=set)
     _has_flat: bool = True
 
@@ -44,7 +42,7 @@ class ImportedPrices:
         ]
         for each in self.flat:
             each.source = self._source(each.model)
-        if self.lenders or not self.has_sources:
+        if self.lenders:
             self._has_flat = True
             self._kept_models = set()
             merged = self._merge(stored, own, self.flat)
@@ -56,11 +54,6 @@ class ImportedPrices:
         return merged
 
     def notes(self) -> Iterator[str]:
-        if not self.has_sources:
-            yield (
-                "This cluster's rules are older than version 4, so each model has one flat price, "
-                "and its name must match exactly."
-            )
         if not self._has_flat:
             yield (
                 "There are too many to store, so callers need the `llm` extra. "
@@ -71,8 +64,6 @@ class ImportedPrices:
             yield f"These keep the prices that were set for them, unless you name them: {names}."
 
     def _source(self, model: str) -> str:
-        if not self.has_sources:
-            return ""
         lender = self.lenders.get(model, model)
         return self.provider if lender == model else f"{self.provider}:{lender}"
 

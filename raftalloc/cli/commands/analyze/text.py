@@ -305,8 +305,6 @@ def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
             f"Fleet: {_money(response.fleet)}{currency} = {_money(charged)} charged + "
             f"{_money(response.idle)} idle + {_money(response.out_of_service)} out of service{excess}."
         )
-    elif response.idle:  # Servers before 0.3.0 report no fleet cost.
-        output.print_line(f"Idle capacity cost another {_money(response.idle)}{currency}.")
     _print_api_usage(response)
     pools = [
         (each.pool or "(none)", _money(each.amount), ", ".join(each.dedicated_to))
@@ -327,7 +325,7 @@ def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
 
 
 def _print_api_usage(response: analytics_pb2.CostResponse) -> None:
-    """Print a row for each model. Servers before 0.5.0 report no cost by model."""
+    """Print a row for each model."""
     costs = {(each.provider, each.model): each for each in response.api_costs}
     counts: dict[tuple[str, str], Counter[str]] = {key: Counter() for key in costs}
     for usage in response.api_usage:

@@ -11,6 +11,7 @@ from raftalloc.cli import output
 from raftalloc.cli.commands.cluster.setup import warn
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.connection import TIMEOUT_SECONDS, Connection, Timeout, local_command
+from raftalloc.cli.replicas.old_releases import describe_old_releases
 from raftalloc.cli.replicas.quorum import member_ids
 from raftalloc.config.load import load_config, load_connection
 from raftalloc.errors import ConfigError, RaftallocError
@@ -22,6 +23,11 @@ if TYPE_CHECKING:
     from raftalloc.server.setup.plan import Plan
 
 _ADVICE_SECONDS_MAX: Final = 2.0
+_FULL_STOP: Final = (
+    "stop all replicas, and then start this release. With Helm, upgrade with "
+    "`--set maintenance=true --set controller.replicas=0` and delete the replicas' pods; "
+    "then undo both settings and delete the pods again (see docs/guides/helm.md)"
+)
 
 
 @local_command
@@ -39,7 +45,8 @@ def check_config(
 ) -> None:
     """Check that the replicas can restart with a new configuration.
 
-    With --current, it must keep every Raft member and every encryption key in use.
+    With --current, it must keep every Raft member and every encryption key in use,
+    and the replicas must run this release or the previous one.
     If that cluster is down, it must keep every replica of the current file.
     The Helm chart runs this command before an upgrade.
     """
@@ -75,9 +82,12 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
         warn("without a quorum, a rolling restart cannot finish; restart all replicas together")
         _require_members(config, (each.replica_id for each in current.replicas))
         return False
+    statuses = connection.call(fetch_statuses)
+    if problem := describe_old_releases(statuses):
+        raise ConfigError(f"{problem}; {_FULL_STOP}")
     _require_members(config, (each.replica_id for each in members))
     _warn_of_unadded(config, (each.replica_id for each in members))
-    for status in connection.call(fetch_statuses).values():
+    for status in statuses.values():
         if isinstance(status, RaftallocError):
             continue
         key = status.encryption_key_id

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import admin_pb2, events_pb2, rollups_pb2
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.progress import ProgressBar
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Compacted, InvalidRequest, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.offline_backup import BackupResult
@@ -52,9 +51,8 @@ async def back_up_cluster(
     backup = _Backup(client, file, keyring, status.digest_index, on_start)
     index, blocks = await backup.write_from_any(leader, status)
     try:
-        with suppress(UnknownMethod):  # An older release.
-            request = admin_pb2.RecordBackupRequest(backup_index=index)
-            await client.admin.record_backup(request, timeout=RECORD_SECONDS)
+        request = admin_pb2.RecordBackupRequest(backup_index=index)
+        await client.admin.record_backup(request, timeout=RECORD_SECONDS)
     except _FAILURES as error:
         backup.warnings.append(f"the backup is complete, but its time was not recorded: {error}")
     return BackupResult(status.cluster_id, index, blocks, tuple(backup.warnings))
@@ -142,9 +140,8 @@ class _Backup:
         rollups = rollups_pb2.ExportRollupsResponse()
         blocks = 0
         if with_rollups:  # First, because the rollups must not be ahead of the state.
-            with suppress(UnknownMethod):  # The replica predates them.
-                begin = rollups_pb2.ExportRollupsRequest()
-                rollups = await client.usage.export_rollups(begin, endpoint=endpoint)
+            begin = rollups_pb2.ExportRollupsRequest()
+            rollups = await client.usage.export_rollups(begin, endpoint=endpoint)
         status = await self._wait_until_current(endpoint)
         state_request = admin_pb2.ReadStateRequest(at_index=status.digest_index)
         first_part = await client.admin.read_state(state_request, endpoint=endpoint)

@@ -31,7 +31,7 @@ def find_membership_warnings(responses: Sequence[StatusResponse]) -> Iterator[Pr
 
 
 def find_unadded(responses: Sequence[StatusResponse]) -> dict[str, Member | None]:
-    """Return the non-members that run or are configured. A release before 0.7 reports no addresses."""
+    """Return the non-members that run or are configured."""
     leader = _leader_status(responses)
     if leader is None:
         return {}

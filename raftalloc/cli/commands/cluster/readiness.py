@@ -13,8 +13,9 @@ from raftalloc.config.clusters import down_command, up_command
 from raftalloc.errors import RaftallocError, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
+    from raftalloc.api.v1.admin_pb2 import StatusResponse
     from raftalloc.cli.local_cluster import LocalCluster
 
 START_ROUNDS_MAX = 15
@@ -30,6 +31,7 @@ _SERVER_PORTS = 3
 class Survey:
     """Running replicas by condition. A member without a leader is in no list."""
 
+    statuses: Mapping[str, StatusResponse | RaftallocError]
     serving: list[str] = field(default_factory=list)
     silent: list[str] = field(default_factory=list)
     non_members: list[str] = field(default_factory=list)
@@ -52,7 +54,7 @@ async def survey_replicas(cluster: LocalCluster, replica_ids: Sequence[str]) -> 
     deadline = loop.time() + SETTLE_SECONDS
     while True:
         statuses = await cluster.statuses(seconds=SETTLE_SECONDS)
-        survey = Survey()
+        survey = Survey(statuses)
         for name in replica_ids:
             status = statuses[name]
             if isinstance(status, RaftallocError):

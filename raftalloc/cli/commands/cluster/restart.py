@@ -14,8 +14,9 @@ from raftalloc.cli.commands.cluster.readiness import (
 )
 from raftalloc.cli.commands.cluster.start_checks import check_can_restart, check_same_data
 from raftalloc.cli.local_cluster import GroupError
+from raftalloc.cli.replicas.old_releases import describe_old_releases
 from raftalloc.cli.signals import deferred_signals
-from raftalloc.config.clusters import up_command
+from raftalloc.config.clusters import down_command, up_command
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -67,6 +68,11 @@ def _check_can_roll(cluster: LocalCluster, survey: Survey) -> None:
     size = len(cluster.replica_ids)
     if size == 1:
         return
+    if problem := describe_old_releases(survey.statuses):
+        directory = cluster.directory
+        raise GroupError(
+            f"{problem}; run `{down_command(directory)}` and then `{up_command(directory)}`"
+        )
     if 2 * len(survey.silent) >= size:
         raise GroupError(survey.explain_silence(cluster))
     for name in survey.serving:

@@ -39,7 +39,7 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
         ahead = "it never goes back, and runs 10% slower until they agree; check the clocks"
         yield Problem(
             f"cluster time is {_describe(offset_ms)} the wall clocks",
-            ahead if offset_ms > 0 else "an upgraded leader steps it forward",
+            ahead if offset_ms > 0 else "the leader steps it forward",
         )
     if latest.refuses_new_work:
         yield Problem(

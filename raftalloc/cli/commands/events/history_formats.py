@@ -112,10 +112,9 @@ def print_table(response: events_pb2.HistoryResponse) -> None:
     if not all(size.is_known for _, size in sizes):
         output.print_wrapped("? marks the latest size, where the size at the time is not recorded.")
         output.print_line(_RESIZES_ADVICE)
-    if response.to_ms:  # An older replica does not state the period.
-        start = output.format_brief_time(response.from_ms) if response.from_ms else "the beginning"
-        end = output.format_brief_time(response.to_ms)
-        output.print_wrapped(f"Period: {start} to {end}. {_describe_coverage(response)}")
+    start = output.format_brief_time(response.from_ms) if response.from_ms else "the beginning"
+    end = output.format_brief_time(response.to_ms)
+    output.print_wrapped(f"Period: {start} to {end}. {_describe_coverage(response)}")
 
 
 def _table_cells(row: Row, size: Size) -> tuple[str, ...]:

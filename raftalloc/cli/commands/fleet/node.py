@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.agent.registration import find_node, may_view, merge_node
+from raftalloc.agent.registration import find_node, may_view
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
@@ -448,7 +448,7 @@ async def _register(
     client: Client, request: fleet_pb2.RegisterNodeRequest
 ) -> fleet_pb2.RegisterNodeResponse:
     if not await may_view(client):
-        return await merge_node(client, request)
+        return await client.fleet.register_node(request)
     existing = await find_node(client, request.node_id)
     if existing is not None and request.provider and not existing.provider:
         raise InvalidRequest(
@@ -463,7 +463,7 @@ async def _register(
         remedy = "specify its capacity, e.g. cpu=16 memory=64"
         raise InvalidRequest("KIND=AMOUNT", problem, remedy)
     try:
-        return await merge_node(client, request)
+        return await client.fleet.register_node(request)
     except Rejected as error:
         if error.code != "WRONG_SCOPE" or existing is not None:
             raise

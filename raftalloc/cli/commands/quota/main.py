@@ -231,12 +231,9 @@ def _warn_if_unenforced(connection: Connection, *, is_burst: bool) -> None:
         return
     preempts = settings.preemption == queue_pb2.QueueSettings.PREEMPTION_LOWER_PRIORITY
     if is_burst and preempts:
-        from raftalloc.core.model.rules import RULES_5
-
-        if connection.call(lambda client: client.admin.status()).rules_version >= RULES_5:
-            return
+        return
     message = "reclaim is off: over-quota allocations will not be ended at the deadline"
-    if is_burst and not preempts:
+    if is_burst:
         message += ", since preemption is off too"
     output.print_line(message, note="enable reclaim with `raftalloc queue set --reclaim own`")
 

@@ -11,7 +11,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.requests.tables import describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.cli.default_agent import send_as_caller
+from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
@@ -89,9 +89,8 @@ def show_explanation(connection: Connection, request: allocator_pb2.ExplainReque
     """Fetch and print an explanation, then exit with 1 unless the request fits."""
 
     async def call(client: Client) -> allocator_pb2.ExplainResponse:
-        return await send_as_caller(
-            connection, client, request.request, lambda: client.allocator.explain(request)
-        )
+        await use_own_agent(connection, client, request.request)
+        return await client.allocator.explain(request)
 
     response = connection.call(call)
     connection.show(response, lambda: _print_explanation(response))
@@ -200,7 +199,7 @@ def _describe_outcome(outcome: str) -> str:
 
 
 def _print_shortages(response: allocator_pb2.ExplainResponse | allocator_pb2.PastWait) -> None:
-    """Print each shortage with its holders. A server before 0.8.0 sends none."""
+    """Print each shortage with its holders."""
     for shortage in response.shortages:
         output.print_wrapped(shortage.message)
         for holder in shortage.holders.agents:

@@ -13,7 +13,6 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.pending_table import print_pending
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.queue import build_set_queue_request
-from raftalloc.errors import InvalidRequest
 from raftalloc.values.settings import QUEUE_BOUNDS, Backfill, Order, Preemption, Reclaim, Reset
 
 if TYPE_CHECKING:
@@ -216,7 +215,9 @@ def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> No
     async def call(client: Client) -> queue_pb2.ListQueueResponse:
         page = await client.queue.list_queue(request)
         if page.rows and not connection.as_json:
-            queue.CopyFrom(await _read_shortages(client, page.index if is_past else 0))
+            at_index = page.index if is_past else 0
+            question = queue_pb2.GetQueueRequest(with_shortages=True, at_index=at_index)
+            queue.CopyFrom(await client.queue.get_queue(question))
         return page
 
     response = connection.call(call)
@@ -226,16 +227,6 @@ def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> No
         _print_shortages(queue, response.index if is_past else 0)
 
     connection.show(response, print_text)
-
-
-async def _read_shortages(client: Client, at_index: int) -> queue_pb2.GetQueueResponse:
-    request = queue_pb2.GetQueueRequest(with_shortages=True, at_index=at_index)
-    try:
-        return await client.queue.get_queue(request)
-    except InvalidRequest as error:
-        if error.field != f"field {request.WITH_SHORTAGES_FIELD_NUMBER}":
-            raise
-        return queue_pb2.GetQueueResponse()  # The server is older than 0.8.0.
 
 
 def _print_shortages(queue: queue_pb2.GetQueueResponse, at_index: int) -> None:

@@ -22,7 +22,7 @@ from raftalloc.api.machine_identity import shares_hardware
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.cli.default_agent import DEFAULT_AGENT, send_as_caller
+from raftalloc.cli.default_agent import DEFAULT_AGENT, use_own_agent
 from raftalloc.cli.job.labels import add_job_labels
 from raftalloc.cli.job.locale import restore_locale
 from raftalloc.cli.job.process import EXIT_SIGNALS, SIGNAL_EXIT_BASE, Job
@@ -296,13 +296,10 @@ class _Runner:
             lambda: _pin_to_host(session.client, self._request, self._hostname)
         )
         try:
-            allocation = await send_as_caller(
-                self._connection,
-                session.client,
-                self._request,
-                lambda: _acquire_unless_deadlocked(session, self._request, deadline),
-                deadline,
+            await deadline.read(
+                lambda: use_own_agent(self._connection, session.client, self._request)
             )
+            allocation = await _acquire_unless_deadlocked(session, self._request, deadline)
         except Rejected as error:
             check_host_size(self._request, error)
             raise

@@ -13,11 +13,10 @@ from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.requests.tables import allocation_table, describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.cli.default_agent import send_as_caller
+from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
-from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pending import queued_part
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
@@ -83,19 +82,10 @@ def submit(
 
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
         deadline = WaitDeadline.of(client, request)
-
-        async def send() -> allocator_pb2.AllocateResponse:
-            receipt = Receipt()
-            await Submitter(client).submit(request, receipt, deadline)
-            response: allocator_pb2.AllocateResponse = receipt.response
-            return response
-
-        result = await send_as_caller(connection, client, request, send, deadline)
-        if result.rejected.code == "KEY_REUSED" and request.agent_id != options.agent:
-            # A client before 0.6.0 may have made the first attempt, as the shared default agent.
-            request.agent_id = options.agent
-            request.agent_type = options.agent_type or await find_own_quota(client, options.agent)
-            result = await send()
+        await deadline.read(lambda: use_own_agent(connection, client, request))
+        receipt = Receipt()
+        await Submitter(client).submit(request, receipt, deadline)
+        result: allocator_pb2.AllocateResponse = receipt.response
         queued = queued_part(result)
         if follow and queued is not None:
             if not connection.as_json:

@@ -147,7 +147,9 @@ def _read_lines(file: str) -> list[str]:
                 "file", f"is larger than {SMALL_BYTES_MAX} bytes", "use fewer steps"
             )
         return content.decode("utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
+        raise InvalidRequest("file", f"{file} is not UTF-8 text", "save it as UTF-8") from error
+    except OSError as error:
         raise InvalidRequest("file", f"{file}: {error}", "pass a readable text file") from error
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.integrations.kubernetes.apiserver.api import NODES, PODS
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache, object_key
 from raftalloc.integrations.kubernetes.caches.allocations import AllocationCache
@@ -45,11 +44,6 @@ class View:
         self._reassigned: dict[str, int] = {}
         """The allocation IDs that replace those recorded on pods, by pod UID."""
         self.pods.subscribe(self._on_pod)
-        self.pins_pods = True
-        """Whether pods must be pinned to the granted node.
-
-        Before rules version 3, an allocation cannot follow its pod to a node of kube-scheduler's choice.
-        """
 
     def project_pod(self, body: Object) -> Pod | None:
         pod = project_pod(body, self.cluster, self.pods.items.get(object_key(body)))
@@ -67,11 +61,6 @@ class View:
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old and (new is None or new.uid != old.uid):
             self._reassigned.pop(old.uid, None)
-
-    async def check_rules(self) -> None:
-        """Stop pinning pods once the cluster's rules version has been raised."""
-        if self.pins_pods and (await self.client.admin.status()).rules_version >= RULES_3:
-            self.pins_pods = False
 
     @property
     def problem(self) -> str:

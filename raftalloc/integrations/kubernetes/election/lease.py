@@ -17,7 +17,6 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError, Resource
-from raftalloc.integrations.kubernetes.election.rollout import find_predecessors
 from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic, unix_time
 from raftalloc.runtime.system import SystemRng
 from raftalloc.telemetry.logs import get_logger
@@ -85,13 +84,11 @@ class Election:
         while True:
             try:
                 async with asyncio.timeout(_ATTEMPT_SECONDS):
-                    # An instance that has seen a holder has already waited for its predecessors.
-                    rivals = [] if self._holder else await find_predecessors(self._api)
-                    if not rivals and await self._try_to_hold():
+                    if await self._try_to_hold():
                         self.problem = "the controller is starting"
                         return True
                 self.problem = ""
-                status = f"waiting for {', '.join(rivals) or self._holder}"
+                status = f"waiting for {self._holder}"
             except (ApiError, TimeoutError) as error:
                 if isinstance(error, ApiError) and error.status in _UNUSABLE and not self._holder:
                     remedy = f"allow get, create and update on leases in {self._api.namespace}, then restart"

@@ -8,8 +8,6 @@ node is *offered* only to as many unbound pods as would fit there together. If i
 3-core pod is offered it. A second such pod is not ungated until the first has bound, and the node is
 then offered to it or excluded, depending on where the first one went.
 
-Before rules version 3 none of this applies: the pod is *pinned* by a required term for the granted node.
-
 Nodes are named by field, because a hostname label need not be the name or be unique.
 """
 
@@ -70,12 +68,9 @@ class AffinityBuilder:
     async def build(self, pod: Pod, allocation: Allocation, barred: Collection[str]) -> Object:
         """Return the fields of `nodeAffinity` to replace. `barred` names more nodes to exclude."""
         spec = requirements(pod)
-        required: Object = _name_term("In", [allocation.node_id])  # Stays only for a pinned pod.
-        preferred: list[Object] = []
-        if not self._view.pins_pods:
-            restrictions, excluded = await self._find_excluded(pod, allocation)
-            required = self._exclude(pod, excluded.union(barred), restrictions.closed_pools)
-            preferred = self._prefer(pod, allocation, restrictions)
+        restrictions, excluded = await self._find_excluded(pod, allocation)
+        required = self._exclude(pod, excluded.union(barred), restrictions.closed_pools)
+        preferred = self._prefer(pod, allocation, restrictions)
         # This term matches no node. It records the pod's group and allocation where they cannot be edited.
         if group := naming.parse_agent(pod.group):
             preferred.append(membership.build_term(pod.uid, group.name, allocation.id))

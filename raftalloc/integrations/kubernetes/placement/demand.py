@@ -19,7 +19,7 @@ from raftalloc.integrations.kubernetes.model.node_filter import translate_tolera
 from raftalloc.integrations.kubernetes.model.pods import priority_class, with_priority
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector, Taint, Toleration
     from raftalloc.integrations.kubernetes.model.pods import Gated, Pod
@@ -80,18 +80,13 @@ class Demand:
         asked, needed = Counter(dict(pending.resources)), Counter(self.resources)
         return is_same_size and (asked >= needed if may_exceed else asked == needed)
 
-    def to_request(
-        self, agent: str, cluster: str, taints: Iterable[Taint], avoided: Collection[str]
-    ) -> AllocateRequest:
-        """Build the request. `taints` are those of all nodes, and `avoided` names nodes to skip."""
+    def to_request(self, agent: str, cluster: str, taints: Iterable[Taint]) -> AllocateRequest:
+        """Build the request. `taints` are those of all nodes."""
         specs = [requirements(pod) for pod in self.pods]
         if len(self.roles) > 1:
             taints = set(taints)  # It may be an iterator, which the first role would exhaust.
         # The request's own fields describe the first role, and `terms.roles` lists the others.
         first, *others = (_to_role(pods, cluster, taints) for pods in self.roles)
-        if avoided:
-            operator = Constraint.OPERATOR_NOT_IN
-            first.constraints.add(key=naming.NAME_ATTRIBUTE, operator=operator, values=avoided)
         return AllocateRequest(
             agent_id=agent,
             # The namespace is the quota to charge. The workflow ID marks this cluster's allocations.
@@ -116,14 +111,11 @@ class Demand:
         )
 
 
-def build_demand(pods: Sequence[Pod], *, has_roles: bool = False, minimum: int = 0) -> Demand:
-    """Put all pods in one role or, with `has_roles`, give each `shape` its own.
+def build_demand(pods: Sequence[Pod], *, minimum: int = 0) -> Demand:
+    """Give each `shape` of pod its own role.
 
-    `has_roles` says that the cluster's rules allow gangs of unequal members. If shapes make too many
-    roles, split only by `node_needs`, so that pods of different sizes share a role.
+    If that makes too many roles, split only by `node_needs`, so that pods of different sizes share a role.
     """
-    if not has_roles:
-        return Demand([pods], minimum=minimum)
     roles = _split(pods, shape)
     if len(roles) > ROLES_MAX + 1:  # The first role does not count against the limit.
         roles = _split(pods, node_needs)

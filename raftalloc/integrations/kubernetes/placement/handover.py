@@ -21,8 +21,7 @@ kube-scheduler does not preempt for GPUs from resource claims. If a constrained 
 rules exclude no node, it is approved for an ordinary request that preempts.
 
 `watch` notes a blocked agent (a pod or group). A periodic *sweep* finds a reason, checks the quota,
-stores an `Approval`, and has the request resubmitted with it. Nothing is handed over before rules
-version 3, while pods are pinned to their granted nodes.
+stores an `Approval`, and has the request resubmitted with it.
 """
 
 from __future__ import annotations
@@ -236,7 +235,7 @@ class Handover:
         volumes = self._find_checkable_volumes(pods)
         key = is_constrained, volumes, bool(pods[0].group), pods[0].scheduler, *map(shape, pods)
         async with self._lock:
-            if self._view.pins_pods or key in self._declined or agent in self.approvals:
+            if key in self._declined or agent in self.approvals:
                 return False
             with suppress(InvalidRequest, Forbidden):  # The usual request reports these.
                 approval = await self._find_reason(agent, pods, is_constrained=is_constrained)
@@ -315,7 +314,7 @@ class Handover:
         if any(shield.granted_ms + self._min_run_ms > unix_time() * 1000 for shield in shields):
             return False
         if not any(option.is_hidden for option in options):
-            request = build_request(self._view, agent, build_demand(pods, has_roles=True))
+            request = build_request(self._view, agent, build_demand(pods))
             request.priority = class_priority(pods)
             request.terms.non_preempting = False
             explain_request = ExplainRequest(request=request, without_estimate=True)
@@ -338,7 +337,7 @@ class Handover:
 
     async def _has_quota(self, agent: str, approval: Approval) -> bool:
         """Return whether the approved request would start now, or after preempting."""
-        demand = build_demand(approval.pods, has_roles=True)
+        demand = build_demand(approval.pods)
         request = approval.apply(build_request(self._view, agent, demand))
         explain_request = ExplainRequest(request=request, without_estimate=True)
         explanation = await self._view.client.allocator.explain(explain_request)

@@ -1,4 +1,4 @@
-"""Complete a request with the terms that depend on the cluster's nodes, pods and rules."""
+"""Complete a request with the terms that depend on the cluster's nodes and pods."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftalloc.integrations.kubernetes.model.quantities import is_gpu_slice
 from raftalloc.integrations.kubernetes.placement.demand import class_priority
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
 
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest
     from raftalloc.api.v1.types_pb2 import Priority
@@ -20,11 +20,9 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.placement.demand import Demand
 
 
-def build_request(
-    view: View, agent: str, demand: Demand, avoided: Collection[str] = ()
-) -> AllocateRequest:
+def build_request(view: View, agent: str, demand: Demand) -> AllocateRequest:
     taints = (taint for node in view.nodes.items.values() for taint in node.taints)
-    request = demand.to_request(agent, view.cluster, taints, avoided)
+    request = demand.to_request(agent, view.cluster, taints)
     priority = find_priority(view, demand.pods)
     # A label only orders the queue. `handover` lets the pods preempt by their PriorityClass.
     request.terms.non_preempting |= priority != class_priority(demand.pods)
@@ -34,13 +32,11 @@ def build_request(
     model_fields = [request.gpu_models, *(role.gpu_models for role in request.terms.roles)]
     for model_field, pods in zip(model_fields, demand.roles, strict=True):
         model_field.extend(_gpu_models(view, pods[0]))
-    # These terms need rules version 3, from which pods are no longer pinned to the granted node.
-    if not view.pins_pods:
-        # Kubernetes has more priorities than raftalloc. This keeps their order within one of raftalloc's.
-        request.terms.subpriority = subpriority(max(pod.rank for pod in demand.pods))
-        # A rule that raftalloc cannot see, such as pod affinity, might keep the pod off its victims'
-        # node. So leave preemption to kube-scheduler (see `handover`).
-        request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
+    # Kubernetes has more priorities than raftalloc. This keeps their order within one of raftalloc's.
+    request.terms.subpriority = subpriority(max(pod.rank for pod in demand.pods))
+    # A rule that raftalloc cannot see, such as pod affinity, might keep the pod off its victims'
+    # node. So leave preemption to kube-scheduler (see `handover`).
+    request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
     return request
 
 

@@ -67,9 +67,8 @@ class VictimReview:
 
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
-        # No other victims can be chosen before rules version 3, or for an exceeded quota or budget,
-        # where `preemptor_id` names no request.
-        if self._view.pins_pods or allocation.preemptor_id <= 0:
+        # No other victims can be chosen for an exceeded quota or budget, where `preemptor_id` names no request.
+        if allocation.preemptor_id <= 0:
             return True
         if not self._view.allocations.has_fellow_victims(allocation):
             return False  # A budget may allow each of them alone.

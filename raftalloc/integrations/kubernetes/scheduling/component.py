@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from raftalloc.errors import ConfigError, RaftallocError
+from raftalloc.errors import ConfigError
 from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.events import Recorder
 from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.naming import cluster_name
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
-from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS
 from raftalloc.integrations.kubernetes.scheduling.discovery import NodeDiscovery
 from raftalloc.integrations.kubernetes.scheduling.misplaced_labels import MisplacedLabels
 from raftalloc.integrations.kubernetes.scheduling.scheduler import PodScheduler
@@ -73,23 +71,7 @@ class Scheduling:
 
     async def run(self) -> None:
         _log.info("controller started", server=self.view.api.server, cluster=self.view.cluster)
-        await self._read_rules()
-        # Before rules version 3, each pod's affinity must require the node that raftalloc granted.
-        if self.view.pins_pods:
-            _log.warning(
-                "pods are pinned to their nodes, which overrides kube-scheduler",
-                remedy="upgrade every replica, then run `raftalloc admin raise-rules 3`",
-            )
         await run_components([self.view, self._discovery, self._scheduler, self._labels])
-
-    async def _read_rules(self) -> None:
-        """Read the rules version, which decides `pins_pods`. A standby may take over during an outage."""
-        while True:
-            try:
-                return await self.view.check_rules()
-            except RaftallocError as error:
-                _log.warning("cannot read the rules version", error=str(error))
-                await asyncio.sleep(CATCH_UP_SECONDS)
 
     def problem(self) -> str:
         """Return the reason why pods cannot be scheduled now, or ""."""

@@ -17,7 +17,7 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.registration import find_node, merge_node
+from raftalloc.agent.registration import find_node
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
@@ -172,14 +172,13 @@ class NodeDiscovery:
         allocation = self._view.allocations.get(pod.allocation_id)
         # An abandoned pod is subtracted before its allocation ends, or its capacity would look free.
         if allocation and pod.owns(allocation) and not pod.is_abandoned(unix_time()):
-            if not (self._view.pins_pods or pod.is_deleting):
+            if not pod.is_deleting:
                 return Counter()  # The allocation follows the pod's node and size.
-            # It does not follow a deleting pod, nor any under older rules. It covers only what it has here.
+            # It does not follow a deleting pod, and covers only what it has here.
             if allocation.node_id == pod.node:
                 amounts.subtract(dict(allocation.resources))
-                if not self._view.pins_pods:
-                    # Another allocation holds the claimed GPUs that it lacks.
-                    amounts.subtract(pod.charge.resources)
+                # Another allocation holds the claimed GPUs that it lacks.
+                amounts.subtract(pod.charge.resources)
         return +amounts  # Only the positive amounts.
 
     def _is_ours(self, node: fleet_pb2.Node) -> bool:
@@ -215,9 +214,8 @@ class NodeDiscovery:
     async def _remove(self, name: str) -> None:
         if await self._view.api.get(NODES.path(name=name)) is not None:
             return  # The cache is behind.
-        if not self._view.pins_pods:
-            # Removal ends the node's allocations, so first move off those whose pods are elsewhere.
-            await vacate(self._view, name)
+        # Removal ends the node's allocations, so first move off those whose pods are elsewhere.
+        await vacate(self._view, name)
         await self._fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=name, force=True))
         self._forget(name)
         _log.info("node removed", node=name)
@@ -257,7 +255,7 @@ class NodeDiscovery:
                 source=fleet_pb2.NodeMerge.SOURCE_KUBERNETES, discovered=wanted
             )
             request = fleet_pb2.RegisterNodeRequest(node_id=node.name, static=True, merge=merge)
-            self._registered_at[node.name] = (await merge_node(self._view.client, request)).index
+            self._registered_at[node.name] = (await self._fleet.register_node(request)).index
         if not is_retaining:  # Only now, because a release must wait for the registration.
             self._retaining.discard(node.name)
         if node.cordon_reason and is_open:

@@ -295,15 +295,14 @@ class GroupScheduler:
         """Admit the gang if its allocations are granted. Otherwise keep exactly one request pending."""
         agent = group.agent
         requester = self._requester
-        may_differ = not self._view.pins_pods  # Gangs of unequal members need rules version 3.
-        gang = form_gang(group.waiting, self._members.of(agent), group.jobs, may_differ=may_differ)
+        gang = form_gang(group.waiting, self._members.of(agent), group.jobs)
         if gang.obstacle:
             reason = "InvalidGroup" if gang.is_invalid else "WaitingForGroup"
             requester.report(agent, group.waiting, reason, gang.obstacle, warning=gang.is_invalid)
         if delay := self._requeuer.delay(agent):
             self._queue.add_after(agent, delay)
         gang = self._charge_claims(gang)
-        demand = build_demand(gang.pods, has_roles=may_differ, minimum=gang.minimum)
+        demand = build_demand(gang.pods, minimum=gang.minimum)
         needs = requester.prerequisites
         lacks_object = needs.lacks_volume(agent, gang.pods) or needs.lacks_claim(agent, gang.pods)
         if delay or lacks_object or not gang.pods or self._still_lacks_room(group, demand):
@@ -606,8 +605,6 @@ class GroupScheduler:
         Adoption adds a pod to the group. An unmanaged pod also takes an allocation that was paired
         with an expected pod. If none is left, it is stopped after a delay.
         """
-        if self._view.pins_pods:
-            pairs = []  # An allocation cannot follow a pod to its node.
         for job in group.jobs:
             if job.is_suspended:
                 continue
@@ -674,7 +671,7 @@ class GroupScheduler:
         Any other group with unbound pods keeps its turn in kube-scheduler's queue.
         """
         unbound = [pod for pod in running if not pod.node]
-        if self._view.pins_pods or not (unbound and self._requeuer.is_short(group.agent)):
+        if not (unbound and self._requeuer.is_short(group.agent)):
             return
         is_stranded = self._view.occupancy.is_stranded
         pod = max(unbound, key=lambda pod: (is_stranded(pod), bool(pod.unschedulable)))
@@ -702,14 +699,14 @@ class GroupScheduler:
         jobs = [job for job in group.jobs if not job.is_prepared]
         owners = {job.pod.uid for job in jobs} - paired_owners
         expected = [pod for pod in group.waiting if pod.uid in owners]
-        if not expected or self._view.pins_pods:
+        if not expected:
             return []
         # A request keeps its turn between the eviction of such a pod and its replacement.
         pending = [each for each in group.spare if each.state == Allocation.STATE_WAITING]
         if not (
             pending or all(pod.is_managed for job in jobs for pod in self._jobs.ungrouped(job))
         ):
-            demand = build_demand(expected, has_roles=True)
+            demand = build_demand(expected)
             await self._requester.submit(group.agent, replace(demand, key=_request_key(group)))
         return pending
 

@@ -82,8 +82,6 @@ class Recharger:
 
     async def _try_charge(self, pod: Pod) -> str:
         view = self._view
-        if view.pins_pods:
-            return "run `raftalloc admin raise-rules 3`"
         # The backup may have the pod's request, from before its grant.
         named = self._allocations.get(pod.allocation_id)
         requests = [named] if named and pod.owns(named) else self._allocations.of(pod.agent)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1 import allocator_pb2, queue_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import is_configured
 from raftalloc.core.model import rejections
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
@@ -189,8 +188,7 @@ class Requester:
         await self._warn_of_uncharged(demand.pods)
         self._warn_of_ignored_priority(demand.pods)
         await self.handover.consider_early(agent, demand.essential_pods)
-        avoided_nodes = self._supervisor.avoided_nodes(demand.pods)
-        request = build_request(self._view, agent, demand, avoided_nodes)
+        request = build_request(self._view, agent, demand)
         self._note_label(agent, demand.pods)
         if approval := self.handover.approvals.get(agent):
             approval.apply(request)
@@ -288,10 +286,8 @@ class Requester:
         except Forbidden as error:
             message = f"{PRIORITY_LABEL} cannot be applied: {error}"
             self._recorder.record(pods[0].reference, "InvalidLabel", message, warning=True)
-        except (InvalidRequest, Rejected, UnknownMethod):
-            # Before rules version 5, only a new request can have another priority.
-            if priority != pending.priority:
-                await self.resubmit(agent)
+        except Rejected:
+            pass  # The request has just been granted or has ended.
         self._note_label(agent, pods)
 
     async def _is_quota(self, name: str) -> bool:
@@ -302,8 +298,6 @@ class Requester:
 
     async def _keep_turn(self, request: allocator_pb2.AllocateRequest) -> None:
         """Rank a request just above its peers, unless it can start by preempting."""
-        if self._view.pins_pods:  # Subpriorities need rules version 3.
-            return
         if not can_preempt(await self._explain(request)):
             request.terms.subpriority += 1
             # The higher rank must not make victims of its peers.

@@ -105,8 +105,6 @@ class PodScheduler:
         """Act on an agent's current pods and allocations, as in the module's table."""
         await self._supervisor.recharger.catch_up()
         is_group = agent.startswith("group/")
-        if is_group or any(pod.is_managed for pod in self._members.of(agent)):
-            await self._view.check_rules()  # A raised rules version ends the pinning of pods.
         # The cache may hold only a part of a gang that has just been granted.
         allocations = await self._view.allocations.read(agent) if is_group else []
         await self._discovery.drop_withdrawn_gpus(self._view.allocations.of(agent))

@@ -14,8 +14,7 @@ the kubelet has not applied yet is charged if possible, but never causes an evic
     The allocation is unknown              charge the pod again
     The pod does not finish terminating    stop charging it
 
-An allocation that frees its node moves to the placeholder `UNPLACED`. Before rules version 3 none can
-move, and pods are *pinned* to the granted node. A pinned pod that is not bound in time is discarded.
+An allocation that frees its node moves to the placeholder `UNPLACED`.
 """
 
 from __future__ import annotations
@@ -33,7 +32,6 @@ from raftalloc.core.model.rejections import (
     NOT_RESIZABLE,
     POOL_DEDICATED,
 )
-from raftalloc.core.model.rules import RULES_5
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
@@ -65,7 +63,7 @@ from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
     from raftalloc.integrations.kubernetes.caches.view import View
@@ -77,8 +75,6 @@ EVICTION_RETRY_SECONDS: Final = 5.0
 RESIZE_RETRY_SECONDS: Final = 30.0
 REJECTION_SECONDS: Final = 5.0
 """How long raftalloc must reject a pod's node or size before the pod is evicted."""
-AVOID_SECONDS: Final = 300.0
-"""How long the pinned pods of an owner avoid a node on which one of them could not be bound."""
 SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
 UNSCHEDULABLE_SECONDS: Final = 1.0
@@ -86,7 +82,6 @@ UNSCHEDULABLE_SECONDS: Final = 1.0
 DEALLOCATION_SECONDS: Final = 15.0
 """The same for a pod that lacks claimed GPUs, which Kubernetes frees only after their last pod has ended."""
 _CONFIRM_SECONDS: Final = 0.5
-_AVOIDED_MAX: Final = 64
 _RESIZABLE_KINDS: Final = ("cpu", "memory")
 _NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
 """The rejections of a move that lead to an eviction if they persist. Any other is only retried."""
@@ -125,8 +120,6 @@ class Supervisor:
         self._rejected_since: dict[str, float] = {}
         """When raftalloc first refused to let each pod's allocation follow it, by UID."""
         self.victims = VictimReview(view, requeuer.disruptions)
-        self._avoided: dict[tuple[str, str], float] = {}
-        """The time until which the pods of an owner avoid a node, by (owner, node)."""
         view.pods.subscribe(self._on_pod)
         view.allocations.subscribe(self._on_allocation)
 
@@ -143,13 +136,6 @@ class Supervisor:
         if old and (new is None or new.node or new.uid != old.uid):
             self._unbound_since.pop(old.uid, None)
             self._rejected_since.pop(old.uid, None)
-
-    def avoided_nodes(self, pods: Iterable[Pod]) -> list[str]:
-        """Return the nodes that recently refused a sibling, by a rule that raftalloc cannot see."""
-        now = monotonic()
-        owners = {pod.owner for pod in pods}
-        self._avoided = {key: until for key, until in self._avoided.items() if until > now}
-        return sorted({node for owner, node in self._avoided if owner in owners})[:_AVOIDED_MAX]
 
     async def check(self, pod: Pod, allocation: Allocation) -> float | None:
         """Check a pod that has its allocation."""
@@ -195,8 +181,7 @@ class Supervisor:
             return await self._check_terminating(pod, pod.deletion, allocation)
         if allocation.state == Allocation.STATE_MIGRATING:
             return await self._evict_for_migration(pod, allocation)
-        is_bound_elsewhere = pod.node not in ("", allocation.node_id)
-        if is_bound_elsewhere and not self._view.pins_pods:
+        if pod.node not in ("", allocation.node_id):
             return await self._follow(pod, allocation)
         if allocation.state == Allocation.STATE_PREEMPTING:
             return await self._preempt(pod, allocation)
@@ -230,7 +215,7 @@ class Supervisor:
         smallest = {POD_SLOTS: 1}
         has_providers = any(map(is_provided, allocation.resources))
         is_shrunk = allocation.resources.get(POD_SLOTS) == smallest[POD_SLOTS]
-        if has_providers and (is_shrunk or self._view.pins_pods):
+        if has_providers and is_shrunk:
             return
         await self._update_node(pod.node)
         # A draw from a reservation and a migrating allocation cannot shrink.
@@ -291,8 +276,7 @@ class Supervisor:
     async def _preempt(self, pod: Pod, allocation: Allocation) -> float | None:
         """Free the node of an unbound single pod, or else evict the victim once the review agrees."""
         is_unbound_single = not pod.node and not pod.group
-        can_unplace = not self._view.pins_pods and allocation.node_id != UNPLACED
-        if is_unbound_single and can_unplace:
+        if is_unbound_single and allocation.node_id != UNPLACED:
             # Freeing its node may be all that the preemptor needs.
             await rebind(self._view, allocation, UNPLACED)
             return EVICTION_RETRY_SECONDS
@@ -381,17 +365,9 @@ class Supervisor:
                 "Evicted",
                 f"Allocation {allocation.id} ended: {reason}",
                 is_lost=reason in (NODE_REMOVED, NODE_LOST),
-                is_failure=reason == DURATION_ENDED and await self._has_run_out(pod, allocation),
+                is_failure=reason == DURATION_ENDED and _has_run_out(pod, allocation),
             )
         return None
-
-    async def _has_run_out(self, pod: Pod, allocation: Allocation) -> bool:
-        """Return whether a pod has had its own or its quota's duration, which a repeat would outlast too."""
-        if 0 < pod.duration_ms <= allocation.ends_ms - allocation.granted_ms:
-            return True
-        # Older rules do not mark the ends that a reservation imposes.
-        status = await self._view.client.admin.status()
-        return status.rules_version >= RULES_5 and not allocation.end_imposed
 
     async def evict_duplicate(self, pod: Pod) -> float | None:
         """Evict a group member that names the same allocation as an older one."""
@@ -427,7 +403,9 @@ class Supervisor:
             self._report_blocked(pod, message, str(error))
             return EVICTION_RETRY_SECONDS
         if is_evicted:
-            self._report_end(pod, "evicted", reason, message)
+            self._actions["evicted"] += 1
+            self._recorder.record(pod.reference, reason, message, warning=True)
+            _log.info("pod ended", pod=f"{pod.namespace}/{pod.name}", reason=reason, detail=message)
         return None
 
     def _report_blocked(self, pod: Pod, message: str, refusal: str) -> None:
@@ -455,7 +433,7 @@ class Supervisor:
         except (InvalidRequest, Rejected) as error:
             # raftalloc cannot stop a resize of containers, so charge it despite the rejection.
             has_resized_containers = granted != provider_amounts | pod.node_resources
-            if has_resized_containers and not self._view.pins_pods:
+            if has_resized_containers:
                 if await self._overcommit(pod, allocation, str(error)):
                     return None
                 if granted != provider_amounts | _amounts_in_use(pod, allocation):
@@ -492,38 +470,26 @@ class Supervisor:
         if now < deadline:
             return deadline - now
         message = describe_unbound(pod, timeout)
-        if not self._view.pins_pods:
-            await rebind(self._view, allocation, UNPLACED)
-            self._actions["not_bound"] += 1
-            kept = f"Allocation {allocation.id} keeps its quota and frees {allocation.node_id}"
-            self._recorder.record(pod.reference, "NotBound", f"{kept}. {message}", warning=True)
-            return None
-        if (
-            pod.group
-            and self._requeuer.is_short(pod.group)
-            and await self._requeuer.requeue(pod.group, message)
-        ):
-            return EVICTION_RETRY_SECONDS
-        # A pinned pod can never run elsewhere, so it must be replaced.
-        if pod.owner and pod.unschedulable:
-            self._avoided[pod.owner, allocation.node_id] = now + AVOID_SECONDS
-        if await pod_actions.discard(self._view.api, pod, message):
-            self._report_end(pod, "not_bound", "NotBound", message)
+        await rebind(self._view, allocation, UNPLACED)
+        self._actions["not_bound"] += 1
+        kept = f"Allocation {allocation.id} keeps its quota and frees {allocation.node_id}"
+        self._recorder.record(pod.reference, "NotBound", f"{kept}. {message}", warning=True)
         return None
 
     def _node_timeout(self, pod: Pod, allocation: Allocation) -> float:
         """Return the seconds for which an unbound pod keeps its granted node."""
         if not (pod.unschedulable or self._view.occupancy.lacks_scheduler(pod)):
             return self._bind_timeout * SILENT_SCHEDULER_FACTOR
-        # Leaving would cost the pod its life, its reservation, or the room that victims are making.
-        if self._view.pins_pods or allocation.reservation_id or pod.nominated == allocation.node_id:
+        # Leaving would cost the pod its reservation, or the room that victims are making.
+        if allocation.reservation_id or pod.nominated == allocation.node_id:
             return self._bind_timeout
         return DEALLOCATION_SECONDS if pod.awaits_free_gpus else UNSCHEDULABLE_SECONDS
 
-    def _report_end(self, pod: Pod, action: str, reason: str, message: str) -> None:
-        self._actions[action] += 1
-        self._recorder.record(pod.reference, reason, message, warning=True)
-        _log.info("pod ended", pod=f"{pod.namespace}/{pod.name}", reason=reason, detail=message)
+
+def _has_run_out(pod: Pod, allocation: Allocation) -> bool:
+    """Return whether a pod has had its own or its quota's duration, which a repeat would outlast too."""
+    has_had_own = 0 < pod.duration_ms <= allocation.ends_ms - allocation.granted_ms
+    return has_had_own or not allocation.end_imposed
 
 
 def _amounts_in_use(pod: Pod, allocation: Allocation) -> dict[str, int]:

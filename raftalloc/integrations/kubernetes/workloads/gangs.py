@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.integrations.kubernetes.model.jobs import count_wanted
-from raftalloc.integrations.kubernetes.placement.demand import node_needs, shape
+from raftalloc.integrations.kubernetes.placement.demand import shape
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Sequence
@@ -53,26 +53,15 @@ def count_needed(active: Sequence[Pod], members: Collection[Pod], jobs: Sequence
     return size - sum(finished[owner] for owner in owners)
 
 
-def form_gang(
-    waiting: Sequence[Pod],
-    members: Collection[Pod],
-    jobs: Sequence[Job] = (),
-    *,
-    may_differ: bool = True,
-) -> Gang:
+def form_gang(waiting: Sequence[Pod], members: Collection[Pod], jobs: Sequence[Job] = ()) -> Gang:
     """Choose from the `waiting` pods, oldest first, of a group that has no running member.
 
-    `members` is all of the group's pods, including those that have succeeded. Unless `may_differ`,
-    which needs rules version 3, the waiting pods must all select the same nodes.
+    `members` is all of the group's pods, including those that have succeeded.
     """
     if not waiting:
         return Gang()
     if len({pod.group_size for pod in waiting}) > 1:
         return Gang(obstacle="The pods of the group differ in group-size", is_invalid=True)
-    if not may_differ and _differ_in_nodes(waiting):
-        problem = "The pods of the group differ in node selection, tolerations or GPU vendor"
-        remedy = "run `raftalloc admin raise-rules 3` to allow that"
-        return Gang(obstacle=f"{problem}; {remedy}", is_invalid=True)
     needed = count_needed(waiting, members, jobs)
     if len(waiting) < needed:
         return Gang(obstacle=f"Waiting until {needed} pods of the group are ready to be scheduled")
@@ -80,14 +69,6 @@ def form_gang(
     pods = waiting[: waiting[0].group_size]
     is_elastic = len(jobs) == 1 and jobs[0].minimum and 0 < needed < len(pods)
     return Gang(pods, minimum=needed if is_elastic else 0)
-
-
-def _differ_in_nodes(pods: Sequence[Pod]) -> bool:
-    """Return whether pods select different nodes. A pod without GPUs agrees with any GPU vendor."""
-    all_needs = [node_needs(pod) for pod in pods]
-    vendors = {needs.gpu_resource for needs in all_needs if needs.gpu_resource}
-    selections = {(needs.selector, needs.tolerations) for needs in all_needs}
-    return len(vendors) > 1 or len(selections) > 1
 
 
 def match(

@@ -111,24 +111,6 @@ async def _patch_tracking(api: Api, body: Object, change: Object, mark: str | No
     return await unless_changed(api.patch(path, {"metadata": metadata}))
 
 
-async def discard(api: Api, pod: Pod, message: str) -> bool:
-    """End a pod that is pinned but unbound. Return False if it changed, as it does when bound.
-
-    A *pinned* pod was ungated with an affinity that requires its granted node, so it can run nowhere
-    else. A pod cannot be gated again. So it is deleted for its owner to replace or, if it has no
-    owner, marked as failed.
-    """
-    if pod.owner:
-        path = PODS.path(pod.namespace, pod.name)
-        preconditions = {"resourceVersion": pod.version}
-        return await unless_changed(api.delete(path, preconditions=preconditions))
-    patch = {
-        "metadata": {"resourceVersion": pod.version},
-        "status": {"phase": "Failed", "reason": "NotBound", "message": message},
-    }
-    return await unless_changed(api.patch(PODS.path(pod.namespace, pod.name, "status"), patch))
-
-
 async def unless_changed(write: Awaitable[object]) -> bool:
     """Await a write. Return False if its object has changed or is gone."""
     try:

@@ -1,7 +1,7 @@
 import { isScoped } from "../access.js";
 import { count, time } from "../format.js";
 import { route } from "../router.js";
-import { isUnsupported, query, queryAt } from "../store.js";
+import { query, queryAt } from "../store.js";
 import { filterBox, filterChip, filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
 import { empty, loaded, notes, panel } from "../widgets/layout.js";
 import { allocationTable, endedTable } from "../widgets/requests.js";
@@ -42,11 +42,7 @@ function current(filters, state, page_after) {
     ? empty("Nothing live or waiting matches. Choose the state Ended for past work.")
     : empty(isScoped() ? "You have no allocations." : "Nothing is allocated.", "raftalloc submit cpu=1 memory=512Mi --duration 10m");
   const list = ({ allocations, next_page_after }) => [allocations.length ? allocationTable(allocations) : nothing, pager(next_page_after)];
-  const read = (wanted) => queryAt("allocations", { ...wanted, page_size: PAGE_SIZE, page_after });
-  if (!isUnsupported(read(args))) return panel("", loaded(read(args), list));
-  const { search, under, ...others } = args;
-  const exact = read({ agent_id: search, agent_type: under, ...others });
-  return panel("", [loaded(exact, list), notes(["before version 0.3.0, a cluster matches only whole agent IDs, and omits child quotas"])]);
+  return panel("", loaded(queryAt("allocations", { ...args, page_size: PAGE_SIZE, page_after }), list));
 }
 
 function ended({ agent_type, ...filters }, last_ms, page_before) {

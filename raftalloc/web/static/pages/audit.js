@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { time, words } from "../format.js";
-import { queryIfSupported } from "../store.js";
+import { query } from "../store.js";
 import { actionButton } from "../widgets/actions.js";
 import { showDialog } from "../widgets/dialog.js";
 import { download } from "../widgets/download.js";
@@ -20,7 +20,7 @@ export default {
   view({ principal = "", name = "", kind = "", after = "" }) {
     const [last_ms, picker] = rangePicker(["1h", "24h", "7d", "30d", "90d"], "7d");
     const filter = { last_ms, principal, name, kinds: kind === "all" ? [] : kind ? [kind] : CHANGES };
-    const result = queryIfSupported("audit", { ...filter, cursor: after }, kind ? {} : { excluded_events: AUTOMATIC });
+    const result = query("audit", { ...filter, cursor: after, ...(!kind && { excluded_events: AUTOMATIC }) });
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     const list = ({ records, cursor, has_more, warnings }) => [
       records.length ? recordTable(records) : empty(has_more ? "No record matches so far. The next page searches further back." : "No record matches."),

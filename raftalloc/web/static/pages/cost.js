@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { DAY, capitalize, matches, money, number, period, sum, words } from "../format.js";
 import { setParams } from "../router.js";
-import { isUnsupported, queryIfSupported } from "../store.js";
+import { query } from "../store.js";
 import { actionButton } from "../widgets/actions.js";
 import { chart } from "../widgets/chart.js";
 import { download } from "../widgets/download.js";
@@ -23,12 +23,8 @@ export default {
   view({ quota = "", by = "team", q, month, from, to }) {
     const dates = month ? { month } : (from || to) && { from, to };
     const [last_ms, picker] = rangePicker(["24h", "7d", "30d", "90d"], dates ? "" : "30d", NO_PERIOD);
-    const filters = rowFilters();
-    const whole = { ...(dates || { last_ms }), quota, by };
-    // An older cluster cannot select one row, only a subtree.
-    const isOlder = isUnsupported(queryIfSupported("cost", { ...whole, ...filters }, { daily: true }));
-    const args = isOlder ? { ...whole, quota: filters.agent_type || filters.team || quota } : { ...whole, ...filters };
-    const result = queryIfSupported("cost", args, { daily: true });
+    const args = { ...(dates || { last_ms }), quota, by, ...rowFilters() };
+    const result = query("cost", { ...args, daily: true });
     const zone = result.data?.timezone || "UTC";
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     return {
@@ -36,7 +32,6 @@ export default {
       controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost", search: q })),
       content: [
         h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), result.data && muted(zone), rowChips()),
-        isOlder && notes(["this cluster's version cannot select one row, so the amounts are those of the whole quota"]),
         result.data ? report(result.data, by, q) : panel("", loaded(result)),
       ],
     };
@@ -118,18 +113,16 @@ function groupTable(rows, total, by) {
 function apiTable({ api_usage, api_costs }) {
   const key = (row) => JSON.stringify([row.provider, row.model]);
   const usage = Map.groupBy(api_usage, key);
-  // A cluster before 0.5.0 reports no cost by model.
-  const rows = api_costs.length ? api_costs : [...usage.values()].map(([first]) => first);
   const total = (row, isCounted, field = "count") => sum(usage.get(key(row)) ?? [], (each) => (isCounted(each.dimension) ? each[field] : 0));
-  const figure = (title, ...selection) => rows.some((row) => total(row, ...selection)) && [title, (row) => number(total(row, ...selection)), "number"];
+  const figure = (title, ...selection) => api_costs.some((row) => total(row, ...selection)) && [title, (row) => number(total(row, ...selection)), "number"];
   const isToken = (name) => name !== "requests";
-  return table(rows, key, [
+  return table(api_costs, key, [
     ["Model", (row) => stacked(h("strong.name", h("bdi", row.model || "(none)")), h("bdi.name", row.provider))],
     figure("Requests", (name) => !isToken(name)),
     ...Object.entries(DIMENSIONS).map(([title, names]) => figure(title, (name) => names.includes(name))),
     figure("Tokens", isToken),
     figure("Of which estimated", isToken, "estimated"),
-    api_costs.length > 0 && ["Cost", (row) => h("strong", costCell(row.cost, row.incomplete)), "number"],
+    ["Cost", (row) => h("strong", costCell(row.cost, row.incomplete)), "number"],
   ]);
 }
 

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { DAY, matches, number } from "../format.js";
-import { isUnsupported, query, queryAt } from "../store.js";
+import { query, queryAt } from "../store.js";
 import { empty, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { allocationTable, endedTable, rowKey, workflowLink } from "../widgets/requests.js";
 import { findAllocation } from "./allocation.js";
@@ -17,15 +17,13 @@ export default {
     const [fleet, pools, limits, reservations] = results.map((result) => result.data);
     const quotas = queryAt("quotas", { with_implicit: true });
     const providers = queryAt("nodes", { providers_only: true, page_size: 1000 });
-    const find = (name) => queryAt("allocations", { [name]: q, page_size: RESULTS_MAX });
-    // An older cluster matches only whole names.
-    const held = (isUnsupported(find("search")) ? ["agent_id", "workflow_id"] : ["search"]).map(find);
+    const held = queryAt("allocations", { search: q, page_size: RESULTS_MAX });
     const workflows = query("workflows", { last_ms: 7 * DAY, under: "" });
     const callers = query("tokens", { last_ms: 30 * DAY, by: "agent" });
     const ended = query("history", { last_ms: DAY, search: q, ended_only: true, page_size: RESULTS_MAX });
     const unstarted = query("unstarted", { last_ms: DAY, search: q });
     const [lookup, byId] = /^\d{1,16}$/.test(q) ? findAllocation(q) : [{ data: null }];
-    const found = [byId, ...held.flatMap((result) => result.data?.allocations ?? [])].filter(Boolean);
+    const found = [byId, ...(held.data?.allocations ?? [])].filter(Boolean);
     const allocations = [...new Map(found.map((each) => [rowKey(each), each])).values()];
     const names = (title, page, candidates = [], toLink, params = {}) => {
       const hits = [...new Set(candidates)].filter((name) => matches(q, name));
@@ -45,7 +43,7 @@ export default {
       ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(ended.data.rows.slice(0, RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
       unstartedPanel("Never ran, in the last day", unstarted.data),
     ];
-    const isLoading = [...results, quotas, providers, ...held, lookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);
+    const isLoading = [...results, quotas, providers, held, lookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);
     const nothing = isLoading ? loaded({}) : empty("Nothing that you can see matches.");
     return { title: `Search: ${q}`, content: panels.some(Boolean) ? panels : panel("", nothing) };
   },

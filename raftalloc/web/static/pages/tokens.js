@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { MINUTE, capitalize, duration, matches, money, number, sum, time, words } from "../format.js";
 import { url } from "../router.js";
-import { query, queryIfSupported } from "../store.js";
+import { query } from "../store.js";
 import { chart } from "../widgets/chart.js";
 import { filterBox, filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
 import { badge, empty, loaded, meter, muted, notes, panel, tile } from "../widgets/layout.js";
@@ -40,7 +40,7 @@ export default {
   },
 };
 
-/** Returns the cost report for the arguments of a `tokens` query. A cluster before 0.5.0 has none for one provider. */
+/** Returns the cost report for the arguments of a `tokens` query. */
 export function readCost({ under, team, by, ...selection }) {
   // The two reports count teams from different depths, so a team is selected as a subtree.
   const given = Object.entries({ ...selection, quota: (under !== "root" && under) || team, by: by === "provider" ? "kind" : by });
@@ -49,11 +49,7 @@ export function readCost({ under, team, by, ...selection }) {
 
 const apiCost = (cost) => sum(cost.groups, (row) => row.api);
 
-function hasUnpricedCalls({ api_costs, api_usage, unpriced }) {
-  if (api_costs.length) return api_costs.some((row) => row.incomplete);
-  // A cluster before 0.5.0 reports no cost by model, and lists unpriced calls among unpriced resources.
-  return unpriced.some(({ name, model }) => api_usage.some((row) => row.provider === name && row.model === model));
-}
+const hasUnpricedCalls = (cost) => cost.api_costs.some((row) => row.incomplete);
 
 /** Shows money without passing unpriced usage off as free. */
 export const costCell = (amount, incomplete) =>
@@ -66,7 +62,7 @@ export function costTile(label, amount, { currency }, incomplete, href) {
 
 /** Sums up the API use of the last 30 days, and this month's cost. */
 export function spendingTiles(use, quota = "") {
-  const cost = queryIfSupported("cost", { by: "team", quota }, { month: "this" }).data;
+  const cost = query("cost", { by: "team", quota, month: "this" }).data;
   const tokens = url("tokens", { quota, range: "30d" });
   return h(
     "div.tiles",

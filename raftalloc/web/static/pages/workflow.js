@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { DAY, count, duration, isBilled, money, number, period, sum, time, words } from "../format.js";
 import { route, url } from "../router.js";
-import { query, queryIfSupported } from "../store.js";
+import { query } from "../store.js";
 import { budgetTable } from "../widgets/budgets.js";
 import { filterChip, rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
@@ -26,7 +26,7 @@ export default {
     const work = query("work", { last_ms, workflow_id: id });
     const selection = { last_ms, workflow: id, by: "model", under: quota, provider, ...rowFilters() };
     const use = query("tokens", selection);
-    const cost = queryIfSupported("cost", { ...(hasDates ? dates : { last_ms }), workflow: id, by: "kind", quota }, rowFilters());
+    const cost = query("cost", { ...(hasDates ? dates : { last_ms }), workflow: id, by: "kind", quota, ...rowFilters() });
     const budgets = budgetPanel(id, last_ms);
     if (!work.data) return { title: id, controls: picker, content: panel("", loaded(work)) };
     const { rows, now_ms, warnings } = work.data;

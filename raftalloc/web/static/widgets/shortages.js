@@ -1,4 +1,4 @@
-// One line for each shortage. The cluster words it, and a version before 0.8.0 sends none.
+// One line for each shortage, which the cluster words.
 
 import { h } from "../dom.js";
 import { amount, count, unit } from "../format.js";

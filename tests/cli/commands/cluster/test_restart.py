@@ -17,6 +17,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
 from tests.marks import release_source
 from tools.support.forking.programs import RAFTALLOC
+from tools.support.releases import LATEST_RELEASE
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -76,21 +77,37 @@ def test_restart_replaces_every_replica_and_the_leader_last(raftalloc):
     assert len(pids() - before) == 3
 
 
+def released_command(release):
+    return ("env", f"PYTHONPATH={release_source(release)}", executable, "-m", "raftalloc.cli.main")
+
+
+def running_versions(raftalloc):
+    return re.findall(r'"version": "(.*?)"', raftalloc("status", "--json").stdout)
+
+
 @pytest.mark.heavy
-def test_detached_cluster_of_0_6_0_is_upgraded_by_one_command(raftalloc):
-
-    def versions():
-        return re.findall(r'"version": "(.*?)"', raftalloc("status", "--json").stdout)
-
-    source = release_source("0.6.0")
-    released = ("env", f"PYTHONPATH={source}", executable, "-m", "raftalloc.cli.main")
+def test_cluster_of_the_previous_release_is_upgraded_by_one_command(raftalloc):
+    released = released_command(LATEST_RELEASE)
     subprocess.run([*released, *UP], check=True)
-    assert versions() == ["0.6.0"] * 3
+    assert running_versions(raftalloc) == [LATEST_RELEASE] * 3
     with unbroken_work(released):
         result = raftalloc(*RESTART)
     assert result.exit_code == Exit.OK, result.output
-    assert versions() == [version("raftalloc")] * 3
+    assert running_versions(raftalloc) == [version("raftalloc")] * 3
     assert raftalloc("status", "--digest").exit_code == Exit.OK
+
+
+@pytest.mark.heavy
+def test_cluster_of_an_older_release_is_upgraded_only_after_a_full_stop(raftalloc):
+    subprocess.run([*released_command("0.10.0"), *UP], check=True)
+    before = pids()
+    result = raftalloc(*RESTART)
+    assert result.exit_code == Exit.LOCAL
+    assert re.search(r"n1 runs 0\.10\.0.*raftalloc down.*raftalloc up", result.stderr, re.DOTALL)
+    assert pids() == before
+    assert raftalloc("down").exit_code == Exit.OK
+    assert raftalloc("up", "--detach").exit_code == Exit.OK
+    assert running_versions(raftalloc) == [version("raftalloc")] * 3
 
 
 def test_restart_stops_at_the_first_replica_that_does_not_return(raftalloc, monkeypatch):

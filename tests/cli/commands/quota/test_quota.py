@@ -8,7 +8,7 @@ from dataclasses import fields
 import pytest
 
 from raftalloc.api.quota_fields import FIELDS
-from raftalloc.api.v1 import admin_pb2, queue_pb2, quotas_pb2, usage_pb2
+from raftalloc.api.v1 import queue_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli.commands.quota.options import QuotaOptions
 from raftalloc.cli.commands.quota.tables import KIND_COLUMNS
 from raftalloc.cli.output import Exit
@@ -104,15 +104,11 @@ def test_grace_and_burst_warn_if_reclaim_is_off(reclaim, option, warns, fake_clu
     assert ("reclaim is off: over-quota allocations will not be ended" in result.stdout) == warns
 
 
-@pytest.mark.parametrize(
-    ("preemption", "rules", "warns"),
-    [("NONE", 5, True), ("LOWER_PRIORITY", 4, True), ("LOWER_PRIORITY", 5, False)],
-)
-def test_burst_warns_unless_preemption_ends_it(preemption, rules, warns, fake_cluster, raftalloc):
+@pytest.mark.parametrize(("preemption", "warns"), [("NONE", True), ("LOWER_PRIORITY", False)])
+def test_burst_warns_unless_preemption_ends_it(preemption, warns, fake_cluster, raftalloc):
     stub_quota(fake_cluster)
     settings = {"reclaim": "RECLAIM_NONE", "preemption": f"PREEMPTION_{preemption}"}
     fake_cluster.respond("GetQueue", queue_pb2.GetQueueResponse(settings=settings))
-    fake_cluster.respond("Status", admin_pb2.StatusResponse(rules_version=rules))
     result = raftalloc("quota", "set", "auditor", "--burst", "1.5", "--burst-for", "1h")
     assert result.exit_code == Exit.OK, result.output
     assert ("will not be ended" in result.stdout) == warns

@@ -259,8 +259,8 @@ class ClaimCharger:
         try:
             if pod.node:
                 await self._update_node(pod.node)  # The GPUs may have been subtracted from it.
-            # Only `rebind` can exceed a quota. It cannot do so for a draw, or before rules version 3.
-            if may_exceed_quota and not (allocation.reservation_id or view.pins_pods):
+            # Only `rebind` can exceed a quota. It cannot do so for a draw.
+            if may_exceed_quota and not allocation.reservation_id:
                 await rebind(view, allocation, pod.node or allocation.node_id, pod.node_resources)
             else:
                 await resize(view, allocation, {**allocation.resources, GPU: pod.resources[GPU]})
@@ -288,8 +288,6 @@ class ClaimCharger:
         uncovered_gpus = missing_gpus - self.ledger.count_covered_gpus(pod, others)
         if uncovered_gpus <= 0:
             return ""
-        if view.pins_pods:
-            return rejection  # A second allocation needs rules version 3.
         node = pod.node or allocation.node_id
         try:
             second = await second_allocations.get_or_request(
@@ -323,7 +321,7 @@ class ClaimCharger:
         """Shrink an allocation that is kept only for a claim to that claim's GPUs, and keep it on their node."""
         pod = self._view.allocations.retained.get(allocation.id)
         is_unplaced = allocation.node_id == UNPLACED
-        if pod and pod.node not in ("", allocation.node_id) and not self._view.pins_pods:
+        if pod and pod.node not in ("", allocation.node_id):
             with suppress(Forbidden, InvalidRequest, Rejected):
                 await rebind(self._view, allocation, pod.node)
                 is_unplaced = False

@@ -14,7 +14,7 @@ ends. To charge them beyond the quota at once would let the namespace use them t
 1. `recover_reserved_gpus` ends the new draws from reservations that are in the way, so that the claim's pod can
    draw the GPUs again. Until then, a pod whose GPUs may be reserved is charged only within its quota.
 2. `recover_other_gpus` ends any other new grants that are in the way. By now the pod may exceed its quota,
-   even for reserved GPUs that cannot be drawn, as on a cordoned node. From rules version 10, that excess counts
+   even for reserved GPUs that cannot be drawn, as on a cordoned node. That excess counts
    as drawn (see the core's `draws.overruns`), so the namespace cannot draw it again.
 """
 

@@ -26,7 +26,6 @@ def add_sharer(view, name, annotations, **spec):
 @pytest.fixture
 def view():
     created = View(AsyncMock(), AsyncMock(), "test")
-    created.pins_pods = False
     created.allocations.read = AsyncMock(return_value=[])
     created.claims.devices.enable()
     claim = Claim((), (DeviceId(devices.NVIDIA, "node", "gpu-0"),))

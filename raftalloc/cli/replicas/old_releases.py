@@ -1,0 +1,24 @@
+"""Find the replicas that are too old to run beside this release."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.errors import RaftallocError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftalloc.api.v1.admin_pb2 import StatusResponse
+
+
+def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError]) -> str:
+    """Return why these replicas cannot be upgraded one at a time, or "" if they can."""
+    from raftalloc.core.model.rules import PREVIOUS_RULES  # Slow to import.
+
+    old = sorted(
+        f"{status.replica_id} runs {status.version}"
+        for status in statuses.values()
+        if not isinstance(status, RaftallocError) and status.rules_supported < PREVIOUS_RULES
+    )
+    return f"{', '.join(old)}, but a rolling upgrade needs the previous release" if old else ""
