@@ -30,7 +30,8 @@ class NoticesService(generated.NoticesService):
         A request with a `follow_id` also covers this client's later grants. It is not retried,
         because the next attempt has to list them.
         """
-        send = self._caller.long_poll_once if request.follow_id else self._caller.long_poll
+        polls = self._caller.long_polls
+        send = polls.poll_once if request.follow_id else polls.poll
         if request.follow_id:
             original = request
             request = notices_pb2.FollowRequest()
@@ -50,7 +51,7 @@ class NoticesService(generated.NoticesService):
             request.MergeFrom(original)
         method = self._method("WaitForGrant")
         wait = request.wait_ms / 1000
-        response = await self._caller.long_poll(
+        response = await self._caller.long_polls.poll(
             method, request, notices_pb2.WaitForGrantResponse, wait=wait, urgent=urgent
         )
         if response.follow_id:
