@@ -23,6 +23,7 @@ from raftalloc.server.transport import leader_probe
 from tests.marks import release_source
 from tests.security.renewal_cluster import Cluster
 from tools.support.certificates import Authority, now_s
+from tools.support.releases import LATEST_RELEASE
 from tools.support.waiting import until
 
 REQUEST = allocator_pb2.AllocateRequest(agent_id="a", resources={"cpu": 1})
@@ -266,7 +267,7 @@ def test_token_client_reloads_its_ca(tmp_path):
 
 
 @pytest.mark.slow
-def test_released_client_survives_expiry(on_cluster, version):
+def test_released_client_survives_expiry(on_cluster):
     source = release_source(LATEST_RELEASE)
 
     async def scenario(cluster):

@@ -20,6 +20,7 @@ from grpc_reflection.v1alpha import (
 from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
+    allocator_pb2_grpc,
     events_pb2,
     fleet_pb2,
     simulation_pb2,
@@ -192,16 +193,11 @@ def test_forwarded_stream_keeps_its_order(tmp_path, run, free_ports):
 
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
-            follower = (await cluster.followers())[0].transport
-            await register(follower)
-            agents = [
-                response.granted.allocations[0].agent_id
-                async for response in follower.duplex(
-                    "/raftalloc.api.v1.Allocator/AllocateStream",
-                    requests(),
-                    allocator_pb2.AllocateResponse,
-                )
-            ]
+            follower = (await cluster.followers())[0]
+            await register(follower.transport)
+            async with grpc.aio.insecure_channel(follower.address) as channel:
+                call = allocator_pb2_grpc.AllocatorStub(channel).AllocateStream(requests())
+                agents = [response.granted.allocations[0].agent_id async for response in call]
             assert agents == [f"a_{row}" for row in range(50)]
 
     run(scenario())

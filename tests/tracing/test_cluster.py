@@ -149,11 +149,12 @@ def test_a_batch_continues_a_sampled_trace_and_links_the_others(
 
 
 def test_streamed_requests_join_the_callers_trace(cluster, receiver, span, run):
+    files = (cluster.tls.ca, cluster.tls.key, cluster.tls.certificate)
+    credentials = grpc.ssl_channel_credentials(*(Path(each).read_bytes() for each in files))
+
     async def scenario():
         leader = cluster.endpoint(await cluster.wait_leader())
         await cluster.close()
-        files = (cluster.tls.ca, cluster.tls.key, cluster.tls.certificate)
-        credentials = grpc.ssl_channel_credentials(*(Path(each).read_bytes() for each in files))
         async with grpc.aio.secure_channel(leader, credentials) as channel:
             stub = allocator_pb2_grpc.AllocatorStub(channel)
             with span("import"):

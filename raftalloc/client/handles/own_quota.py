@@ -1,4 +1,4 @@
-"""Find a tenant's only quota for a server before 0.6.0, which does not choose it itself."""
+"""Find a tenant's only quota for a caller that must name a quota in its request."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import access_pb2
-from raftalloc.errors import Forbidden, ReplicaFailed
+from raftalloc.errors import Forbidden
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -14,8 +14,7 @@ if TYPE_CHECKING:
 
 async def find_own_quota(client: Client, default: str) -> str:
     """Return the caller's only quota if it may not allocate in `default`, and otherwise ""."""
-    # No role, or a release without roles. The request reports it.
-    with suppress(Forbidden, ReplicaFailed):
+    with suppress(Forbidden):  # The caller has no role, which its request will report.
         identity = await client.access.who_am_i()
         quotas = {each.binding.quota for each in identity.grants if "allocate" in each.permissions}
         if len(quotas) == 1 and "" not in quotas:

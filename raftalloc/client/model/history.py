@@ -12,7 +12,7 @@ from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import HOUR_MS, to_datetime
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
     from datetime import datetime
 
 
@@ -65,12 +65,3 @@ def billed_unit_hours(period: events_pb2.HistoryResponse.Period) -> dict[str, Fr
 def priority_of(row: events_pb2.HistoryResponse.Row) -> str:
     """Return the name of a row's priority class, or an empty string if it was not recorded."""
     return types_pb2.Priority.Name(row.priority).removeprefix("PRIORITY_") if row.priority else ""
-
-
-def periods_of(row: events_pb2.HistoryResponse.Row) -> Sequence[events_pb2.HistoryResponse.Period]:
-    """Return a row's periods, or one unknown period if the server is older than 0.10.0."""
-    return row.periods or [
-        events_pb2.HistoryResponse.Period(
-            start_ms=row.granted_ms, end_ms=row.ended_ms, end_reason=row.end_reason
-        )
-    ]

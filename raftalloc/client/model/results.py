@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
-from raftalloc.client.model.history import HistoryPeriod, periods_of, priority_of
+from raftalloc.client.model.history import HistoryPeriod, priority_of
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.sum_kinds import is_derived_kind
@@ -367,7 +367,7 @@ class HistoryRecord:
             waited=row.waited_ms / 1000,
             index=row.index,
             agent_type=row.agent_type,
-            periods=tuple(map(HistoryPeriod.of, periods_of(row))),
+            periods=tuple(map(HistoryPeriod.of, row.periods)),
             priority=priority_of(row),
             principal=row.principal,
         )

@@ -351,36 +351,11 @@ class GrpcTransport:
         finally:
             call.cancel()
 
-    async def duplex(
-        self,
-        method: str,
-        requests: AsyncIterator[Message],
-        response_type: type[Response],
-        *,
-        timeout: float | None = None,
-        metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncGenerator[Response, None]:
-        """Yield the responses of a bidirectional call."""
-        await self._check_port()
-        channel = self._get_channel()
-        send = channel.raw.stream_stream(
-            method,
-            request_serializer=_serialize,
-            response_deserializer=response_type.FromString,
-        )
-        call = send(requests, timeout=timeout, metadata=(*self._credentials, *metadata))
-        try:
-            with channel:
-                while (response := await self._read(channel, method, call)) is not None:
-                    yield response
-        finally:
-            call.cancel()
-
     async def _read(
         self,
         channel: Channel,
         method: str,
-        call: grpc.aio.UnaryStreamCall[Any, Response] | grpc.aio.StreamStreamCall[Any, Response],
+        call: grpc.aio.UnaryStreamCall[Any, Response],
     ) -> Response | None:
         """Return a stream's next response, or None at its end."""
         channel.calls.add(call)
@@ -465,7 +440,3 @@ class GrpcTransport:
                 untrusted.is_certain = not was_closed or self._channels.has_faulty_certificate()
                 return untrusted
         return from_rpc_error(error, self.address, method)
-
-
-def _serialize(message: Message) -> bytes:
-    return message.SerializeToString()

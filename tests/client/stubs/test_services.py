@@ -61,11 +61,11 @@ def test_stub_calls_its_rpc(method, transport, run):
     arguments = {"stale": True} if "stale" in inspect.signature(stub).parameters else {}
 
     async def call():
-        async with client:
-            return await stub(request_type(), **arguments)
+        async with client:  # Its exit makes a call too, to close the session.
+            return await stub(request_type(), **arguments), transport.unary.call_args
 
-    assert type(run(call())) is GetMessageClass(method.output_type)
-    (path, sent, _), options = transport.unary.call_args
+    response, ((path, sent, _), options) = run(call())
+    assert type(response) is GetMessageClass(method.output_type)
     assert path == f"/{method.containing_service.full_name}/{method.name}"
     assert type(sent) is request_type
     assert ((READ, "any") in options.get("metadata", ())) == ("stale" in arguments)

@@ -20,6 +20,7 @@ import pytest
 from raftalloc import ResourceManager, ResourceRequest, __version__
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.marks import release_source
+from tools.support.releases import LATEST_RELEASE
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.heavy, pytest.mark.timeout(900)]
@@ -154,7 +155,7 @@ async def run_waves(cluster, count):
     return delays_s
 
 
-@pytest.mark.parametrize(("release", "waves"), [(None, WAVES), ("0.11.0", 1)])
+@pytest.mark.parametrize(("release", "waves"), [(None, WAVES), (LATEST_RELEASE, 1)])
 def test_every_step_finishes_and_no_blocks_overlap(
     run, tmp_path, monkeypatch, capsys, release, waves
 ):

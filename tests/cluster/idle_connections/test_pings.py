@@ -20,6 +20,7 @@ from raftalloc.server.transport import grpc_server
 from tests.marks import release_source
 from tests.server.auth.support import HOUR_MS, open_harness, request
 from tools.support import releases
+from tools.support.releases import LATEST_RELEASE
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -128,12 +129,12 @@ def test_relayed_paused_and_released_clients_get_their_grants(run, tmp_path):
         program = "-c", MANAGER, cluster.config.path
         running = [
             await start(stack, POLLER, f"127.0.0.1:{relay}", *files),
-            await start(stack, *program, source=release_source("0.11.0")),
+            await start(stack, *program, source=release_source(LATEST_RELEASE)),
         ]
         paused = [
             await start(stack, POLLER, endpoint, *files),
             await start(stack, *program),
-            await start(stack, *program, source=release_source("0.11.0")),
+            await start(stack, *program, source=release_source(LATEST_RELEASE)),
         ]
         await asyncio.sleep(3)  # Their polls are then open.
         for process in paused:

@@ -139,7 +139,7 @@ def test_call_waits_through_an_outage_until_its_time_is_over(run, tmp_path, monk
                 messages.put_nowait(message)
 
             with monkeypatch.context() as outage:
-                outage.setattr(Caller, "_call_with_retries", fail)
+                outage.setattr(Caller, "send_with_retries", fail)
                 brief = await client.call_tool("acquire", {"resources": GPU, "wait_seconds": 0})
                 assert brief.is_error
                 assert "restart it" in brief.content[0].text

@@ -1,4 +1,4 @@
-"""A tenant's requests wait and end through outages, and in large numbers, on this release's server and on 0.11.0."""
+"""A tenant's requests wait and end through outages, and in large numbers, also on the previous release."""
 
 import asyncio
 from collections import Counter
@@ -18,6 +18,7 @@ from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.errors import OutcomeUnknown, Overloaded, Rejected, Unavailable
 from tests.manager.fleet import list_allocations
 from tests.marks import release_source
+from tools.support.releases import LATEST_RELEASE
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -27,7 +28,7 @@ TEAM = {"agent_id": "crawl-7d9f8-x2k4q", "agent_type": "team"}
 SHORT_TIMEOUT_S = 0.2
 
 
-@pytest.fixture(scope="module", params=["current", "0.11.0"])
+@pytest.fixture(scope="module", params=["current", LATEST_RELEASE])
 def version(request):
     return request.param
 

@@ -67,8 +67,8 @@ def test_every_way_to_allocate_is_confined(denied, field):
         async def stream():
             yield denied
 
+        path = "/raftalloc.api.v1.Allocator/AllocateStream"
         with pytest.raises(Forbidden, match=f"^{field}: "):
-            path = "/raftalloc.api.v1.Allocator/AllocateStream"
             await anext(transport.duplex(path, stream(), allocator_pb2.AllocateResponse))
         listed = await harness.admin.allocator.list(allocator_pb2.ListRequest(page_size=1_000))
         assert {(each.agent_type, each.priority) for each in listed.allocations} == {

@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.client.model.history import billed_unit_hours, periods_of
+from raftalloc.client.model.history import billed_unit_hours
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -59,7 +59,7 @@ class Size:
 
 def sizes_of(row: Row) -> list[Size]:
     """Return an allocation's sizes, oldest first. An unknown period joins the size that follows it."""
-    first, *later = periods_of(row)
+    first, *later = row.periods
     sizes = [Size([first], row.resized_ms or row.granted_ms, waited_ms=row.waited_ms)]
     for period in later:
         size = sizes[-1]

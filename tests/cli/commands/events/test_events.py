@@ -97,6 +97,7 @@ def test_history_of_all_agents_states_its_period_and_gaps(fake_cluster, raftallo
     row = events_pb2.HistoryResponse.Row(
         allocation_id=7, agent_id="=cmd", resources={"cpu": 2000}, granted_ms=1000, index=3
     )
+    row.periods.add(start_ms=1000)
     page = events_pb2.HistoryResponse(rows=[row], to_ms=9000, complete_from_ms=5000)
     fake_cluster.respond("History", page)
     result = raftalloc("events", "history", "--since", "2d", "--until", "1d")
@@ -121,6 +122,7 @@ def test_history_since_accepts_durations_and_times(fake_cluster, raftalloc):
     row = events_pb2.HistoryResponse.Row(
         allocation_id=7, granted_ms=1000, ended_ms=3500, end_reason="RELEASED"
     )
+    row.periods.add(start_ms=1000, end_ms=3500, end_reason="RELEASED")
     fake_cluster.respond("History", events_pb2.HistoryResponse(rows=[row]))
     for since in ("24h", "-24h", "2096-10-01T07:06:40Z"):
         result = raftalloc("events", "history", "--agent", "a", "--since", since)
