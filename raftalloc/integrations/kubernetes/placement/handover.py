@@ -186,7 +186,6 @@ class Handover:
 
     async def _sweep(self, _key: str) -> None:
         """Drop the outdated approvals, then review every blocked request."""
-        await self._view.check_rules()
         await self._read_settings()
         for agent, approval in list(self.approvals.items()):
             if self._is_outdated(agent, approval):

@@ -51,7 +51,6 @@ class Recharger:
             return
         async with self._lock:
             if self._checked_loads < loads:
-                await self._view.check_rules()
                 pods = list(filter(self._lacks_grant, self._view.pods.items.values()))
                 await for_each(pods, self._charge_if_lost)
                 self._checked_loads = loads
