@@ -461,7 +461,7 @@ def safeguards() -> list[list[Panel]]:
         [
             stat(
                 "Backup age",
-                "Time since the last backup of the running cluster. It needs rules version 3.",
+                "Time since the last backup of the running cluster.",
                 f"min({metric('backup_age_seconds')}) < Inf",
                 "s",
                 ("red", 0, "green", DAY_S + 3600, "red"),  # A missing value has the first color.

@@ -511,7 +511,7 @@ class Metrics:
         )
         self._rate_refused = self._counter(
             "raftalloc_rate_limit_refused",
-            "Calls that the provider answered with a temporary 429. Counted from rules version 6.",
+            "Calls that the provider answered with a temporary 429.",
             "provider",
         )
         self._invalid = self._counter(

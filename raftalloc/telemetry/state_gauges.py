@@ -422,8 +422,7 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         (),
         {
             "raftalloc_backup_age_seconds": (
-                "Time since the last backup of the running cluster, or +Inf if there was none. "
-                "Absent before rules version 3."
+                "Time since the last backup of the running cluster, or +Inf if there was none."
             )
         },
         _backup_rows,

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AccessStub(object):
-    """Role-based access control. Changes require rules version 2.
+    """Role-based access control.
     """
 
     def __init__(self, channel):
@@ -98,7 +98,7 @@ class AccessStub(object):
 
 
 class AccessServicer(object):
-    """Role-based access control. Changes require rules version 2.
+    """Role-based access control.
     """
 
     def Bind(self, request, context):
@@ -257,7 +257,7 @@ def add_AccessServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Access(object):
-    """Role-based access control. Changes require rules version 2.
+    """Role-based access control.
     """
 
     @staticmethod

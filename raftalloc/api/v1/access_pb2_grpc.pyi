@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AccessStub:
-    """Role-based access control. Changes require rules version 2."""
+    """Role-based access control."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -60,7 +60,7 @@ class AccessStub:
 
 @_typing.type_check_only
 class AccessAsyncStub(AccessStub):
-    """Role-based access control. Changes require rules version 2."""
+    """Role-based access control."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Bind: _aio.UnaryUnaryMultiCallable[_access_pb2.BindRequest, _access_pb2.AccessChangeResponse]  # type: ignore[assignment]
@@ -89,7 +89,7 @@ class AccessAsyncStub(AccessStub):
     """Checks one of the caller's permissions without using it."""
 
 class AccessServicer(metaclass=_abc_1.ABCMeta):
-    """Role-based access control. Changes require rules version 2."""
+    """Role-based access control."""
 
     @_abc_1.abstractmethod
     def Bind(

@@ -91,11 +91,9 @@ class CloseSessionResponse(_message.Message):
     CLOSED_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     closed: _builtins.bool
-    """Whether this call closed the session. It is false if the caller has no such session, and before
-    rules version 4, where sessions only expire.
-    """
+    """Whether this call closed the session. It is false if the caller has no such session."""
     index: _builtins.int
-    """The log index of the decision, or 0 before rules version 4."""
+    """The log index of the decision."""
     def __init__(
         self,
         *,
@@ -189,16 +187,16 @@ class AllocateRequest(_message.Message):
     """Required. The agent that will hold the allocation."""
     agent_type: _builtins.str
     """The quota to charge. Defaults to `agent_id` without a trailing `_<digits>`. If that has no quota,
-    rules version 2 uses the longest configured type that prefixes `agent_id` at `_`, `-` or `.`.
-    Version 6 then matches `-` and `_` alike, or else drops a generated ending such as a pod's.
+    it is the longest configured type that prefixes `agent_id` at `_`, `-` or `.`. Failing that, `-`
+    and `_` match alike, or else a generated ending such as a pod's is dropped.
     """
     workflow_id: _builtins.str
     priority: _types_pb2.Priority.ValueType
     """The priority class. Defaults to MEDIUM."""
     gpu_memory_mib: _builtins.int
     """The memory that each member needs on one GPU, in MiB. The member gets, and is charged for, the
-    share of its card that holds this much. Omit `gpu` from `resources`, or set it to 1000. It does
-    not apply to `terms.alternatives` or `terms.roles`. Requires rules version 6.
+    share of its card that holds this much. Omit `gpu` from `resources`, or set it to 1000. It does not
+    apply to `terms.alternatives` or `terms.roles`.
     """
     count: _builtins.int
     """The number of identical allocations (members), at most 10,000. Defaults to 1. Members can start
@@ -215,20 +213,20 @@ class AllocateRequest(_message.Message):
     policy: _types_pb2.Policy.ValueType
     """The placement policy. Defaults to the cluster's policy."""
     reservation_id: _builtins.int
-    """The reservation to draw from while its window is open, or 0 for none. From rules version 3, the
-    request can wait for it, and takes kinds that are not reserved from the fleet.
+    """The reservation to draw from while its window is open, or 0 for none. The request can wait for it,
+    and takes kinds that are not reserved from the fleet.
     """
     reservation: _builtins.str
-    """The name of a reservation, instead of `reservation_id`. Requires rules version 3."""
+    """The name of a reservation, instead of `reservation_id`."""
     non_preemptible: _builtins.bool
     """Whether the allocation is exempt from preemption. Fails with PERMISSION_DENIED unless the
     principal has the permission `non-preemptible`.
     """
     on_preempt: Global___AllocateRequest.OnPreempt.ValueType
     renews_wait: _builtins.bool
-    """Whether the lease also applies in the queue, so that a dead caller's request is withdrawn with
-    the reason LEASE_EXPIRED. Requires `lease_ttl_ms`. If the response sets `Queued.expires_ms`, as
-    it does from rules version 3, call RenewWait within each `lease_ttl_ms`.
+    """Whether the lease also applies in the queue, so that a dead caller's request is withdrawn with the
+    reason LEASE_EXPIRED. Requires `lease_ttl_ms`. While the request waits, call RenewWait within each
+    `lease_ttl_ms`.
     """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -1938,8 +1936,8 @@ class ExplainResponse(_message.Message):
     """
     deadlock_unlikely: _builtins.bool
     """Whether the wait that `possible_deadlock` describes has an ordinary explanation: a holder has a
-    default agent ID, waits at a per-agent limit, or has an end time. Then show the warning only to
-    a caller that is known to hold what it waits for. A server before 0.8.0 never sets this.
+    default agent ID, waits at a per-agent limit, or has an end time. Then show the warning only to a
+    caller that is known to hold what it waits for.
     """
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
@@ -2091,7 +2089,7 @@ class Burst(_message.Message):
     quota: _builtins.str
     until_ms: _builtins.int
     """The latest end of the burst. Usage still above the limits at that time gets the quota's grace
-    period. From rules version 6, it is no earlier than the end of the request's duration.
+    period. It is no earlier than the end of the request's duration.
     """
     def __init__(
         self,

@@ -208,9 +208,9 @@ class AllocatorServicer(object):
 
     def Rebind(self, request, context):
         """Moves the caller's allocation to the node that an external scheduler chose. It keeps its ID,
-        fencing token and providers. If the node is full, the workflow's allocations that do not run
-        there are placed again, or become unplaced. A node without other work or reservations can be
-        overcommitted. Requires rules version 3.
+        fencing token and providers. If the node is full, the workflow's allocations that do not run there
+        are placed again, or become unplaced. A node without other work or reservations can be
+        overcommitted.
 
         Errors: those of Resize, NOT_FOUND (UNKNOWN_NODE) and POOL_DEDICATED.
         """
@@ -220,7 +220,7 @@ class AllocatorServicer(object):
 
     def ReplaceVictims(self, request, context):
         """Looks for other victims in place of the caller's, which cannot be stopped. If there are too few,
-        nothing changes. Requires rules version 3.
+        nothing changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,8 +231,8 @@ class AllocatorServicer(object):
         placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
         releases it or the grace period expires.
 
-        Both allocations use node capacity. From rules version 2, quotas are charged only once.
-        Repeating the call during the migration returns the same result.
+        Both allocations use node capacity. Quotas are charged only once. Repeating the call during the
+        migration returns the same result.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
         RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
@@ -243,7 +243,6 @@ class AllocatorServicer(object):
 
     def Terminate(self, request, context):
         """Ends any principal's allocation, pending request or reservation, and records the reason.
-        Requires rules version 2.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """
@@ -271,7 +270,7 @@ class AllocatorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RenewWait(self, request, context):
-        """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
+        """Renews the lease of a pending request that set `renews_wait`.
 
         Errors: those of Cancel, FAILED_PRECONDITION (NO_LEASE).
         """

@@ -78,30 +78,29 @@ class AllocatorStub:
     """
     Rebind: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.RebindRequest, _allocator_pb2.RebindResponse]
     """Moves the caller's allocation to the node that an external scheduler chose. It keeps its ID,
-    fencing token and providers. If the node is full, the workflow's allocations that do not run
-    there are placed again, or become unplaced. A node without other work or reservations can be
-    overcommitted. Requires rules version 3.
+    fencing token and providers. If the node is full, the workflow's allocations that do not run there
+    are placed again, or become unplaced. A node without other work or reservations can be
+    overcommitted.
 
     Errors: those of Resize, NOT_FOUND (UNKNOWN_NODE) and POOL_DEDICATED.
     """
     ReplaceVictims: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.ReplaceVictimsRequest, _allocator_pb2.ReplaceVictimsResponse]
     """Looks for other victims in place of the caller's, which cannot be stopped. If there are too few,
-    nothing changes. Requires rules version 3.
+    nothing changes.
     """
     Migrate: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.MigrateRequest, _allocator_pb2.MigrateResponse]
     """Migrates a live allocation to another node. A replacement is granted immediately, with the same
     placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
     releases it or the grace period expires.
 
-    Both allocations use node capacity. From rules version 2, quotas are charged only once.
-    Repeating the call during the migration returns the same result.
+    Both allocations use node capacity. Quotas are charged only once. Repeating the call during the
+    migration returns the same result.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
     """
     Terminate: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]
     """Ends any principal's allocation, pending request or reservation, and records the reason.
-    Requires rules version 2.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
@@ -117,7 +116,7 @@ class AllocatorStub:
     NOT_WAITING, the request may have been granted, so look for its allocations and release them.
     """
     RenewWait: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.RenewWaitRequest, _allocator_pb2.RenewWaitResponse]
-    """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
+    """Renews the lease of a pending request that set `renews_wait`.
 
     Errors: those of Cancel, FAILED_PRECONDITION (NO_LEASE).
     """
@@ -185,30 +184,29 @@ class AllocatorAsyncStub(AllocatorStub):
     """
     Rebind: _aio.UnaryUnaryMultiCallable[_allocator_pb2.RebindRequest, _allocator_pb2.RebindResponse]  # type: ignore[assignment]
     """Moves the caller's allocation to the node that an external scheduler chose. It keeps its ID,
-    fencing token and providers. If the node is full, the workflow's allocations that do not run
-    there are placed again, or become unplaced. A node without other work or reservations can be
-    overcommitted. Requires rules version 3.
+    fencing token and providers. If the node is full, the workflow's allocations that do not run there
+    are placed again, or become unplaced. A node without other work or reservations can be
+    overcommitted.
 
     Errors: those of Resize, NOT_FOUND (UNKNOWN_NODE) and POOL_DEDICATED.
     """
     ReplaceVictims: _aio.UnaryUnaryMultiCallable[_allocator_pb2.ReplaceVictimsRequest, _allocator_pb2.ReplaceVictimsResponse]  # type: ignore[assignment]
     """Looks for other victims in place of the caller's, which cannot be stopped. If there are too few,
-    nothing changes. Requires rules version 3.
+    nothing changes.
     """
     Migrate: _aio.UnaryUnaryMultiCallable[_allocator_pb2.MigrateRequest, _allocator_pb2.MigrateResponse]  # type: ignore[assignment]
     """Migrates a live allocation to another node. A replacement is granted immediately, with the same
     placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
     releases it or the grace period expires.
 
-    Both allocations use node capacity. From rules version 2, quotas are charged only once.
-    Repeating the call during the migration returns the same result.
+    Both allocations use node capacity. Quotas are charged only once. Repeating the call during the
+    migration returns the same result.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
     """
     Terminate: _aio.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]  # type: ignore[assignment]
     """Ends any principal's allocation, pending request or reservation, and records the reason.
-    Requires rules version 2.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
@@ -224,7 +222,7 @@ class AllocatorAsyncStub(AllocatorStub):
     NOT_WAITING, the request may have been granted, so look for its allocations and release them.
     """
     RenewWait: _aio.UnaryUnaryMultiCallable[_allocator_pb2.RenewWaitRequest, _allocator_pb2.RenewWaitResponse]  # type: ignore[assignment]
-    """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
+    """Renews the lease of a pending request that set `renews_wait`.
 
     Errors: those of Cancel, FAILED_PRECONDITION (NO_LEASE).
     """
@@ -343,9 +341,9 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_allocator_pb2.RebindResponse, _abc.Awaitable[_allocator_pb2.RebindResponse]]:
         """Moves the caller's allocation to the node that an external scheduler chose. It keeps its ID,
-        fencing token and providers. If the node is full, the workflow's allocations that do not run
-        there are placed again, or become unplaced. A node without other work or reservations can be
-        overcommitted. Requires rules version 3.
+        fencing token and providers. If the node is full, the workflow's allocations that do not run there
+        are placed again, or become unplaced. A node without other work or reservations can be
+        overcommitted.
 
         Errors: those of Resize, NOT_FOUND (UNKNOWN_NODE) and POOL_DEDICATED.
         """
@@ -357,7 +355,7 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_allocator_pb2.ReplaceVictimsResponse, _abc.Awaitable[_allocator_pb2.ReplaceVictimsResponse]]:
         """Looks for other victims in place of the caller's, which cannot be stopped. If there are too few,
-        nothing changes. Requires rules version 3.
+        nothing changes.
         """
 
     @_abc_1.abstractmethod
@@ -370,8 +368,8 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
         releases it or the grace period expires.
 
-        Both allocations use node capacity. From rules version 2, quotas are charged only once.
-        Repeating the call during the migration returns the same result.
+        Both allocations use node capacity. Quotas are charged only once. Repeating the call during the
+        migration returns the same result.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
         RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
@@ -384,7 +382,6 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_allocator_pb2.TerminateResponse, _abc.Awaitable[_allocator_pb2.TerminateResponse]]:
         """Ends any principal's allocation, pending request or reservation, and records the reason.
-        Requires rules version 2.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """
@@ -418,7 +415,7 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         request: _allocator_pb2.RenewWaitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_allocator_pb2.RenewWaitResponse, _abc.Awaitable[_allocator_pb2.RenewWaitResponse]]:
-        """Renews the lease of a pending request that set `renews_wait`. Requires rules version 3.
+        """Renews the lease of a pending request that set `renews_wait`.
 
         Errors: those of Cancel, FAILED_PRECONDITION (NO_LEASE).
         """

@@ -1423,7 +1423,7 @@ class PriceList(_message.Message):
     currency: _builtins.str
     """A label of up to 16 characters, such as `USD`."""
     timezone: _builtins.str
-    """The IANA time zone of billing months. Defaults to UTC. Needs rules version 3."""
+    """The IANA time zone of billing months. Defaults to UTC."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[_ledger_pb2.Rate]:
         """At most 1,000."""
@@ -1450,9 +1450,7 @@ Global___PriceList: _TypeAlias = PriceList  # noqa: Y015
 
 @_typing.final
 class TokenRate(_message.Message):
-    """The price of API use that rate limiters reported. Models, dates and cache prices need rules
-    version 3.
-    """
+    """The price of API use that rate limiters reported."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1478,7 +1476,7 @@ class TokenRate(_message.Message):
     """The time from which the price applies, or 0 for all time."""
     source: _builtins.str
     """For an imported price, its `PROVIDER` or `PROVIDER:MODEL` in genai-prices. If all of a model's
-    prices have one, a call's own cost replaces them. Needs rules version 4.
+    prices have one, a call's own cost replaces them.
     """
     def __init__(
         self,

@@ -666,7 +666,7 @@ class HistoryResponse(_message.Message):
 
         @_builtins.property
         def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryResponse.Period]:
-            """The periods that overlap the time range, oldest first. A server before 0.10.0 sends none."""
+            """The periods that overlap the time range, oldest first."""
 
         def __init__(
             self,

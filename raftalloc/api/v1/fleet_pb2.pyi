@@ -548,9 +548,8 @@ Global___RegisterNodeRequest: _TypeAlias = RegisterNodeRequest  # noqa: Y015
 
 @_typing.final
 class NodeMerge(_message.Message):
-    """How to merge a registration into a node. An operator's values override those that other sources
-    name in the request, which in turn override discovered values. Rules version 3 records these
-    layers; under older rules they are inferred from the node.
+    """How to merge a registration into a node. An operator's values override those that other sources name
+    in the request, which in turn override discovered values.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -613,7 +612,7 @@ class NodeMerge(_message.Message):
     @_builtins.property
     def unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For an operator, the keys to return to their discovered values, such as `capacity.cpu`,
-        `attributes.zone`, `taints.gpu`, `devices` or `static`. Requires rules version 3.
+        `attributes.zone`, `taints.gpu`, `devices` or `static`.
         """
 
     def __init__(
@@ -859,7 +858,7 @@ class NodeUse(_message.Message):
 
     @_builtins.property
     def busy_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The numbers of the GPUs that some process is using. Ignored before rules version 4."""
+        """The numbers of the GPUs that some process is using."""
 
     def __init__(
         self,
@@ -1011,11 +1010,9 @@ class DrainRequest(_message.Message):
     in_place: _builtins.bool
     """Whether to skip migration and only wait for the holders to release their allocations."""
     start_ms: _builtins.int
-    """The start of a maintenance window. Defaults to now. Requires rules version 5."""
+    """The start of a maintenance window. Defaults to now."""
     duration_ms: _builtins.int
-    """The length of a maintenance window, which replaces any that it overlaps. Requires rules
-    version 5.
-    """
+    """The length of a maintenance window, which replaces any that it overlaps."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""

@@ -93,7 +93,7 @@ class Rate(_message.Message):
     picos_per_hour: _builtins.int
     """The remainder of the price in millionths of a millionth, from 0 to 999,999."""
     effective_ms: _builtins.int
-    """In a price list, the time from which the price applies, or 0 for all time. Needs rules version 3."""
+    """In a price list, the time from which the price applies, or 0 for all time."""
     def __init__(
         self,
         *,

@@ -126,12 +126,10 @@ class Elasticity(_message.Message):
     before its window. Defaults to 10 minutes.
     """
     preference: _builtins.int
-    """From 0 to 100. Among the pools that suit a request, the highest grows first, whatever it costs.
-    Needs rules version 3.
-    """
+    """From 0 to 100. Among the pools that suit a request, the highest grows first, whatever it costs."""
     consolidate: _builtins.bool
     """Whether to migrate preemptible work off nodes that the pool can do without. Holders have one
-    cooldown to move. Needs rules version 3.
+    cooldown to move.
     """
     @_builtins.property
     def capacity(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:

@@ -27,7 +27,6 @@ if _version_not_supported:
 
 class PoolsStub(object):
     """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
     """
 
     def __init__(self, channel):
@@ -80,7 +79,6 @@ class PoolsStub(object):
 
 class PoolsServicer(object):
     """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
     """
 
     def SetPool(self, request, context):
@@ -208,7 +206,6 @@ def add_PoolsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Pools(object):
     """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
     """
 
     @staticmethod

@@ -27,9 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PoolsStub:
-    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
-    """
+    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -76,9 +74,7 @@ class PoolsStub:
 
 @_typing.type_check_only
 class PoolsAsyncStub(PoolsStub):
-    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
-    """
+    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetPool: _aio.UnaryUnaryMultiCallable[_pools_pb2.SetPoolRequest, _pools_pb2.SetPoolResponse]  # type: ignore[assignment]
@@ -121,9 +117,7 @@ class PoolsAsyncStub(PoolsStub):
     """Removes a node in stage REMOVING, once its machine is deleted. Has no effect on other nodes."""
 
 class PoolsServicer(metaclass=_abc_1.ABCMeta):
-    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
-    """
+    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names."""
 
     @_abc_1.abstractmethod
     def SetPool(

@@ -153,7 +153,7 @@ class QueueSettings(_message.Message):
         queue buckets waiting for capacity.
         """
         BACKFILL_NONE: QueueSettings._Backfill.ValueType  # 4
-        """A request does not take capacity that an earlier one waits for. Requires rules version 2."""
+        """A request does not take capacity that an earlier one waits for."""
 
     class Backfill(_Backfill, metaclass=_BackfillEnumTypeWrapper):
         """The conditions under which a request can overtake an earlier one."""
@@ -170,7 +170,7 @@ class QueueSettings(_message.Message):
     queue buckets waiting for capacity.
     """
     BACKFILL_NONE: QueueSettings.Backfill.ValueType  # 4
-    """A request does not take capacity that an earlier one waits for. Requires rules version 2."""
+    """A request does not take capacity that an earlier one waits for."""
 
     class _Preemption:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -248,8 +248,8 @@ class QueueSettings(_message.Message):
     min_run_ms: _builtins.int
     """The minimum run time before an allocation can be preempted. Defaults to 60 seconds."""
     preemptions_per_hour: _builtins.int
-    """The maximum number of victims per agent type per hour of the cluster clock. Defaults to 60; 0
-    means unlimited. From rules version 6, it does not stop CRITICAL requests.
+    """The maximum number of victims per agent type per hour of the cluster clock. Defaults to 60; 0 means
+    unlimited. It does not stop CRITICAL requests.
     """
     half_life_ms: _builtins.int
     """The half-life of each quota's historical usage, or 0 for no decay. If neither this field nor
@@ -351,11 +351,11 @@ class SetQueueRequest(_message.Message):
     reclaim: Global___QueueSettings.Reclaim.ValueType
     """Unchanged if unspecified."""
     cpu_threshold: _builtins.int
-    """From 0 to 100. Requires rules version 2."""
+    """From 0 to 100."""
     memory_threshold: _builtins.int
-    """From 0 to 100. Requires rules version 2."""
+    """From 0 to 100."""
     lost_timeout_ms: _builtins.int
-    """Requires rules version 2."""
+    """The time after which the allocations on a lost node end. If 0, they never do."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""

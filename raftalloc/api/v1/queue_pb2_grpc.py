@@ -86,7 +86,7 @@ class QueueServicer(object):
     def Prioritize(self, request, context):
         """Changes the priority of a pending request, which keeps its ID and its age. Members that have
         started keep their priority. The caller must be allowed to submit at the new priority, and needs
-        the permission `terminate` for another principal's request. Requires rules version 5.
+        the permission `terminate` for another principal's request.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
         """

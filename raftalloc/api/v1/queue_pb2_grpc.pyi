@@ -44,7 +44,7 @@ class QueueStub:
     Prioritize: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PrioritizeRequest, _queue_pb2.PrioritizeResponse]
     """Changes the priority of a pending request, which keeps its ID and its age. Members that have
     started keep their priority. The caller must be allowed to submit at the new priority, and needs
-    the permission `terminate` for another principal's request. Requires rules version 5.
+    the permission `terminate` for another principal's request.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
     """
@@ -65,7 +65,7 @@ class QueueAsyncStub(QueueStub):
     Prioritize: _aio.UnaryUnaryMultiCallable[_queue_pb2.PrioritizeRequest, _queue_pb2.PrioritizeResponse]  # type: ignore[assignment]
     """Changes the priority of a pending request, which keeps its ID and its age. Members that have
     started keep their priority. The caller must be allowed to submit at the new priority, and needs
-    the permission `terminate` for another principal's request. Requires rules version 5.
+    the permission `terminate` for another principal's request.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
     """
@@ -107,7 +107,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_queue_pb2.PrioritizeResponse, _abc.Awaitable[_queue_pb2.PrioritizeResponse]]:
         """Changes the priority of a pending request, which keeps its ID and its age. Members that have
         started keep their priority. The caller must be allowed to submit at the new priority, and needs
-        the permission `terminate` for another principal's request. Requires rules version 5.
+        the permission `terminate` for another principal's request.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
         """

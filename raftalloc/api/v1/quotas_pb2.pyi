@@ -350,20 +350,19 @@ class Allowance(_message.Message):
     """The minimum priority of requests that can burst. If unspecified, all can."""
     nominal_from_parent: _builtins.bool
     """Takes `nominal` out of the parent's nominal quota instead of adding to it. Shares that exceed the
-    parent's are scaled down proportionally. Set for a scoped caller. Needs rules version 3.
+    parent's are scaled down proportionally. Set for a scoped caller.
     """
     nested_agent_limits: _builtins.bool
-    """Applies the per-agent limits beside the inherited ones instead of overriding them. Set for a
-    scoped caller. Needs rules version 3.
+    """Applies the per-agent limits beside the inherited ones instead of overriding them. Set for a scoped
+    caller.
     """
     default_duration_ms: _builtins.int
-    """The duration of a request that names none. If 0, it is inherited from the parent, or else it is
-    the maximum duration. Needs rules version 5.
+    """The duration of a request that names none. If 0, it is inherited from the parent, or else it is the
+    maximum duration.
     """
     max_duration_ms: _builtins.int
-    """The longest duration of a request, including its extensions, across this quota and its
-    descendants. A longer one is rejected with DURATION_EXCEEDED, also if the quota is soft. 0 sets
-    no limit. Needs rules version 5.
+    """The longest duration of a request, including its extensions, across this quota and its descendants.
+    A longer one is rejected with DURATION_EXCEEDED, also if the quota is soft. 0 sets no limit.
     """
     @_builtins.property
     def nominal(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -392,7 +391,7 @@ class Allowance(_message.Message):
     @_builtins.property
     def workflow_budgets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Budget]:
         """The budgets that each workflow in the subtree has for itself. Work without a workflow shares one
-        set. Needs rules version 3.
+        set.
         """
 
     def __init__(
@@ -730,8 +729,8 @@ class Budget(_message.Message):
     AT_ZERO_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """A resource kind or, from rules version 3, `cost`, `tokens` or `tokens.PROVIDER`. A "unit-second"
-    of these is 10^-9 of the currency unit, or one token.
+    """A resource kind, `cost`, `tokens` or `tokens.PROVIDER`. A "unit-second" of these is 10^-9 of the
+    currency unit, or one token.
     """
     amount_unit_s: _builtins.int
     """Required. The budget per period, in unit-seconds, at least 1."""
@@ -790,9 +789,9 @@ class BudgetUsage(_message.Message):
     budget, and any budget in a past state, is projected from its live allocations.
     """
     committed_unit_s: _builtins.int
-    """The part of the balance that live allocations with a duration will spend, which new requests
-    cannot use. Only for `api_quota` and `query_capacity`, from rules version 2. It includes the
-    estimates that are held for API calls.
+    """The part of the balance that live allocations with a duration will spend, which new requests cannot
+    use. Only for `api_quota` and `query_capacity`. It includes the estimates that are held for API
+    calls.
     """
     workflow: _builtins.str
     """For a workflow budget, the workflow, or `(none)`."""
@@ -1294,7 +1293,7 @@ class ListQuotasResponse(_message.Message):
     agents_left_out: _builtins.int
     """The number of agents omitted from `agents`."""
     accepts_sums: _builtins.bool
-    """Whether a limit can name a sum such as `disk.*`, which needs rules version 8."""
+    """Always true: a limit can name a sum such as `disk.*`."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property

@@ -159,8 +159,8 @@ class QuotasServicer(object):
     def AdjustSpending(self, request, context):
         """Corrects what a quota or a workflow has spent of its budgets of one kind.
 
-        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
-        below its own. Needs rules version 4.
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas below
+        its own.
 
         Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
         """

@@ -82,8 +82,8 @@ class QuotasStub:
     AdjustSpending: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.AdjustSpendingRequest, _quotas_pb2.AdjustSpendingResponse]
     """Corrects what a quota or a workflow has spent of its budgets of one kind.
 
-    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
-    below its own. Needs rules version 4.
+    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas below
+    its own.
 
     Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
     """
@@ -142,8 +142,8 @@ class QuotasAsyncStub(QuotasStub):
     AdjustSpending: _aio.UnaryUnaryMultiCallable[_quotas_pb2.AdjustSpendingRequest, _quotas_pb2.AdjustSpendingResponse]  # type: ignore[assignment]
     """Corrects what a quota or a workflow has spent of its budgets of one kind.
 
-    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
-    below its own. Needs rules version 4.
+    Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas below
+    its own.
 
     Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
     """
@@ -247,8 +247,8 @@ class QuotasServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_quotas_pb2.AdjustSpendingResponse, _abc.Awaitable[_quotas_pb2.AdjustSpendingResponse]]:
         """Corrects what a quota or a workflow has spent of its budgets of one kind.
 
-        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
-        below its own. Needs rules version 4.
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas below
+        its own.
 
         Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
         """

@@ -409,10 +409,7 @@ class ReserveRequest(_message.Message):
     duration_ms: _builtins.int
     """The length of the window. Required unless `standing` is set."""
     pool: _builtins.str
-    """The fields below need rules version 2.
-
-    The pool to reserve in. An elastic pool adds nodes for the reservation if it has to.
-    """
+    """The pool to reserve in. An elastic pool adds nodes for the reservation if it has to."""
     nodes: _builtins.int
     """The number of distinct nodes, at most 1,000. Defaults to 1."""
     all_nodes: _builtins.bool
@@ -439,15 +436,15 @@ class ReserveRequest(_message.Message):
     """The time after which a conditional reservation expires. Defaults to 7 days."""
     name: _builtins.str
     """A name that is unique within the quota. Reserving it again changes that reservation, if anything
-    differs, and keeps its ID. Every agent of the quota may draw from it. Requires rules version 3.
+    differs, and keeps its ID. Every agent of the quota may draw from it.
     """
     tentative: _builtins.bool
     """Accepts a fixed window even if work without a duration is in its way. The reservation is then at
-    risk until that work has ended. Requires rules version 3.
+    risk until that work has ended.
     """
     owner: _builtins.str
     """The principal that owns a new named reservation, instead of the caller. Requires the permission
-    `manage-access` and rules version 10.
+    `manage-access`.
     """
     limited_protection: _builtins.bool
     """Limits the owner's reserved time, unless it has `non-preemptible`. This is implied for a caller

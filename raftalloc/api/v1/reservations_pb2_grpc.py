@@ -95,9 +95,9 @@ class ReservationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancels a reservation and ends the allocations drawn from it. From rules version 6, all but
-        the caller's own named draws without a lease first get a notice and the grace period. The ID of
-        a recurring reservation cancels all its occurrences.
+        """Cancels a reservation and ends the allocations drawn from it. All but the caller's own named draws
+        without a lease first get a notice and the grace period. The ID of a recurring reservation cancels
+        all its occurrences.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
         """

@@ -49,9 +49,9 @@ class ReservationsStub:
     List: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.ListReservationsRequest, _reservations_pb2.ListReservationsResponse]
     """Lists the reservations that have not ended, in ID order."""
     Cancel: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.CancelReservationRequest, _reservations_pb2.CancelReservationResponse]
-    """Cancels a reservation and ends the allocations drawn from it. From rules version 6, all but
-    the caller's own named draws without a lease first get a notice and the grace period. The ID of
-    a recurring reservation cancels all its occurrences.
+    """Cancels a reservation and ends the allocations drawn from it. All but the caller's own named draws
+    without a lease first get a notice and the grace period. The ID of a recurring reservation cancels
+    all its occurrences.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
     """
@@ -82,9 +82,9 @@ class ReservationsAsyncStub(ReservationsStub):
     List: _aio.UnaryUnaryMultiCallable[_reservations_pb2.ListReservationsRequest, _reservations_pb2.ListReservationsResponse]  # type: ignore[assignment]
     """Lists the reservations that have not ended, in ID order."""
     Cancel: _aio.UnaryUnaryMultiCallable[_reservations_pb2.CancelReservationRequest, _reservations_pb2.CancelReservationResponse]  # type: ignore[assignment]
-    """Cancels a reservation and ends the allocations drawn from it. From rules version 6, all but
-    the caller's own named draws without a lease first get a notice and the grace period. The ID of
-    a recurring reservation cancels all its occurrences.
+    """Cancels a reservation and ends the allocations drawn from it. All but the caller's own named draws
+    without a lease first get a notice and the grace period. The ID of a recurring reservation cancels
+    all its occurrences.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
     """
@@ -136,9 +136,9 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.CancelReservationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.CancelReservationResponse, _abc.Awaitable[_reservations_pb2.CancelReservationResponse]]:
-        """Cancels a reservation and ends the allocations drawn from it. From rules version 6, all but
-        the caller's own named draws without a lease first get a notice and the grace period. The ID of
-        a recurring reservation cancels all its occurrences.
+        """Cancels a reservation and ends the allocations drawn from it. All but the caller's own named draws
+        without a lease first get a notice and the grace period. The ID of a recurring reservation cancels
+        all its occurrences.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
         """

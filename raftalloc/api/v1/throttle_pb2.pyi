@@ -130,8 +130,8 @@ Global___BreakerPolicy: _TypeAlias = BreakerPolicy  # noqa: Y015
 @_typing.final
 class AdaptivePolicy(_message.Message):
     """The settings of additive increase, multiplicative decrease (AIMD). The rate stays between
-    `min_percent` and 100% of the configured rate. From rules version 6, a cut also applies to the
-    observed rate of calls, which can take it lower. A field that is 0 takes its default.
+    `min_percent` and 100% of the configured rate. A cut also applies to the observed rate of calls,
+    which can take it lower. A field that is 0 takes its default.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -204,19 +204,19 @@ class RateLimit(_message.Message):
     Defaults to 8 if `fallback_percent` is set.
     """
     concurrency: _builtins.int
-    """The most requests in flight at once, up to 10^6, or 0 for no cap. A slot is freed when its call
-    is settled or its hold expires. Cannot be combined with a fallback. Needs rules version 3.
+    """The most requests in flight at once, up to 10^6, or 0 for no cap. A slot is freed when its call is
+    settled or its hold expires. Cannot be combined with a fallback.
     """
     own_account: _builtins.bool
     """Whether the quota has its own account with the provider, so that its errors and those of other
-    callers do not affect each other. Needs `quota` and rules version 3. From rules version 9, it
-    can also say this of `agent_id`, or with `each_agent` of every agent.
+    callers do not affect each other. Needs `quota`. It can also say this of `agent_id`, or with
+    `each_agent` of every agent.
     """
     each_agent: _builtins.bool
     """If set, every agent in the subtree of `quota`, which defaults to `root`, has buckets of its own
-    with these settings. Only the nearest such limit above an agent applies, unless it is
-    `nested`. A limit with the agent's `agent_id` replaces them all.
-    The limits without this field still cap the total. Needs rules version 9.
+    with these settings. Only the nearest such limit above an agent applies, unless it is `nested`. A
+    limit with the agent's `agent_id` replaces them all. The limits without this field still cap the
+    total.
     """
     nested: _builtins.bool
     """With `each_agent`, whether this limit applies beside the next one above it, instead of replacing
@@ -224,7 +224,7 @@ class RateLimit(_message.Message):
     nested. Responses set this field only if it is true.
     """
     implicit_quota: _builtins.bool
-    """Input only. Accepts a `quota` that does not exist yet. Requires rules version 10."""
+    """Input only. Accepts a `quota` that does not exist yet."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___BucketRate]:
         """Up to 16 rates, unique by dimension and period. A call must fit all of them. Required unless
@@ -470,11 +470,9 @@ class ThrottleCaller(_message.Message):
     allocation_id: _builtins.int
     """If set, uses the rate granted to this allocation, and the allocation's agent and quota."""
     model: _builtins.str
-    """Optional. The model that is called, which has its own circuit breaker. Use one holder per
-    model. Ignored before rules version 3.
-    """
+    """Optional. The model that is called, which has its own circuit breaker. Use one holder per model."""
     workflow_id: _builtins.str
-    """The workflow that pays for the calls. An allocation's own takes precedence. Needs rules version 3."""
+    """The workflow that pays for the calls. An allocation's own takes precedence."""
     def __init__(
         self,
         *,
@@ -569,7 +567,7 @@ class Feedback(_message.Message):
     a probe succeeds. One call a minute probes a block or a longer pause.
     """
     scope: Global___Feedback.Scope.ValueType
-    """This and the following fields are ignored before rules version 3."""
+    """The calls that the pause or the billing error stops."""
     remaining_age_ms: _builtins.int
     """The time since the call that returned `remaining` was admitted, at most one day."""
     @_builtins.property
@@ -902,7 +900,7 @@ class ResumeProviderRequest(_message.Message):
     """Required. The provider."""
     quota: _builtins.str
     """If set, clears only the stops within this quota's subtree. A caller that is confined to quotas
-    clears those by default. Needs rules version 3.
+    clears those by default.
     """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
@@ -1177,9 +1175,7 @@ class DrawRequest(_message.Message):
     and must stop using it before sending the draw.
     """
     sleep: _builtins.bool
-    """Whether the holder can wait in AwaitTurn instead of polling. This and the following fields are
-    ignored before rules version 3.
-    """
+    """Whether the holder can wait in AwaitTurn instead of polling."""
     timeout_ms: _builtins.int
     """The time left for the call that costs `need`, or 0 for no limit."""
     running: _builtins.int
@@ -1223,9 +1219,7 @@ class DrawRequest(_message.Message):
 
     @_builtins.property
     def billing(self) -> Global___MeterReading:
-        """The holder's bill. If absent, its use of the limits is billed as an estimate. Ignored before rules
-        version 3.
-        """
+        """The holder's bill. If absent, its use of the limits is billed as an estimate."""
 
     def __init__(
         self,
@@ -1334,7 +1328,7 @@ class DrawResponse(_message.Message):
 
     @_builtins.property
     def billing(self) -> Global___BudgetGrant:
-        """Set from rules version 3."""
+        """The part of the budgets that this draw has set aside."""
 
     def __init__(
         self,
@@ -1519,9 +1513,7 @@ class Bill(_message.Message):
     cache_write_tokens: _builtins.int
     cache_write_1h_tokens: _builtins.int
     costed_input_tokens: _builtins.int
-    """The tokens of calls that carry their own cost. They are in none of the fields above. Needs rules
-    version 4.
-    """
+    """The tokens of calls that carry their own cost. They are in none of the fields above."""
     costed_output_tokens: _builtins.int
     costed_cache_read_tokens: _builtins.int
     costed_cache_write_tokens: _builtins.int
@@ -1608,9 +1600,7 @@ class MeterReading(_message.Message):
     def want(self) -> Global___Bill: ...
     @_builtins.property
     def least(self) -> Global___Bill:
-        """If `need` is only a cautious guess, the part of it that the budgets must be able to pay. This
-        field and those below need rules version 4.
-        """
+        """If `need` is only a cautious guess, the part of it that the budgets must be able to pay."""
 
     @_builtins.property
     def start(self) -> Global___Bill:
@@ -1671,7 +1661,7 @@ class BudgetGrant(_message.Message):
 
     @_builtins.property
     def pricing(self) -> Global___CallPricing:
-        """Set from rules version 4."""
+        """How the holder's calls are priced."""
 
     def __init__(
         self,
@@ -1715,7 +1705,7 @@ class CallPricing(_message.Message):
     cost_budgeted: _builtins.bool
     """Whether a cost budget binds the holder."""
     quota: _builtins.str
-    """The quota that pays for the holder's calls. A server before 0.11.0 sends none."""
+    """The quota that pays for the holder's calls."""
     tokens_priced: _builtins.bool
     """Whether the API has prices for tokens, and the model has no request price of its own. A call
     that reports no usage is then of unknown cost.

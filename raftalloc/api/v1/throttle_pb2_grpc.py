@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ThrottleStub(object):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.
@@ -92,8 +92,8 @@ class ThrottleStub(object):
 
 
 class ThrottleServicer(object):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.
@@ -256,8 +256,8 @@ def add_ThrottleServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Throttle(object):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.

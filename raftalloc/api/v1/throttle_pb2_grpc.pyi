@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ThrottleStub:
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.
@@ -95,8 +95,8 @@ class ThrottleStub:
 
 @_typing.type_check_only
 class ThrottleAsyncStub(ThrottleStub):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.
@@ -159,8 +159,8 @@ class ThrottleAsyncStub(ThrottleStub):
     """
 
 class ThrottleServicer(metaclass=_abc_1.ABCMeta):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.

@@ -30,9 +30,9 @@ the cluster's state produces a `Rejection`. The Allocate methods return it in th
 methods return an error status (see docs/api.md) with the Rejection in the trailing metadata
 `raftalloc-rejection-bin`.
 
-Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known)
-and, if a log entry was written or read, `raftalloc-index`. From rules version 4, the response to
-a write also has that version in `raftalloc-rules`.
+Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known) and,
+if a log entry was written or read, `raftalloc-index`. The response to a write also has the rules
+version in `raftalloc-rules`.
 
 Unused field numbers from 40 to 59 in every message are set aside for recurring and pooled
 reservations, throttles, pools and analytics.
@@ -160,16 +160,16 @@ class Constraint(_message.Message):
         """The attribute is present. `values` must be empty."""
         OPERATOR_GT: Constraint._Operator.ValueType  # 4
         """The attribute is a decimal number greater than `values[0]`. False if it is absent or not a
-        number. Rules version 1 compares only integers.
+        number.
         """
         OPERATOR_LT: Constraint._Operator.ValueType  # 5
         """Like `OPERATOR_GT`, but less than."""
         OPERATOR_GE: Constraint._Operator.ValueType  # 6
-        """Like `OPERATOR_GT`, but greater or equal. Requires rules version 2."""
+        """Like `OPERATOR_GT`, but greater or equal."""
         OPERATOR_LE: Constraint._Operator.ValueType  # 7
-        """Like `OPERATOR_GT`, but less or equal. Requires rules version 2."""
+        """Like `OPERATOR_GT`, but less or equal."""
         OPERATOR_NOT_EXISTS: Constraint._Operator.ValueType  # 8
-        """The attribute is absent. `values` must be empty. Requires rules version 2."""
+        """The attribute is absent. `values` must be empty."""
 
     class Operator(_Operator, metaclass=_OperatorEnumTypeWrapper):
         """The comparison to apply."""
@@ -184,16 +184,16 @@ class Constraint(_message.Message):
     """The attribute is present. `values` must be empty."""
     OPERATOR_GT: Constraint.Operator.ValueType  # 4
     """The attribute is a decimal number greater than `values[0]`. False if it is absent or not a
-    number. Rules version 1 compares only integers.
+    number.
     """
     OPERATOR_LT: Constraint.Operator.ValueType  # 5
     """Like `OPERATOR_GT`, but less than."""
     OPERATOR_GE: Constraint.Operator.ValueType  # 6
-    """Like `OPERATOR_GT`, but greater or equal. Requires rules version 2."""
+    """Like `OPERATOR_GT`, but greater or equal."""
     OPERATOR_LE: Constraint.Operator.ValueType  # 7
-    """Like `OPERATOR_GT`, but less or equal. Requires rules version 2."""
+    """Like `OPERATOR_GT`, but less or equal."""
     OPERATOR_NOT_EXISTS: Constraint.Operator.ValueType  # 8
-    """The attribute is absent. `values` must be empty. Requires rules version 2."""
+    """The attribute is absent. `values` must be empty."""
 
     KEY_FIELD_NUMBER: _builtins.int
     OPERATOR_FIELD_NUMBER: _builtins.int
@@ -529,25 +529,22 @@ class Terms(_message.Message):
     exclusive: _builtins.bool
     """Whether to reject the request with AGENT_BUSY if this principal's agent already has a live
     allocation or a pending exclusive request. Unlike an idempotency key, this never expires.
-    Requires rules version 2.
     """
     await_release: _builtins.bool
     """Whether a preempted allocation keeps its resources until it is released. Its notice and the
-    preemptor's claim are renewed at each deadline. Incompatible with ON_PREEMPT_REQUEUE. Requires
-    rules version 2.
+    preemptor's claim are renewed at each deadline. Incompatible with ON_PREEMPT_REQUEUE.
     """
     non_preempting: _builtins.bool
-    """Whether the request waits instead of preempting or reclaiming. Requires rules version 2."""
+    """Whether the request waits instead of preempting or reclaiming."""
     unplaced: _builtins.bool
-    """Whether to grant node resources on quota alone, for an external scheduler to place. The
-    allocation is on the node `(unplaced)` until Allocator.Rebind moves it. Each amount is at most
-    2^38. Incompatible with reservations, topology rules, alternatives and gang layouts. Requires
-    rules version 3.
+    """Whether to grant node resources on quota alone, for an external scheduler to place. The allocation
+    is on the node `(unplaced)` until Allocator.Rebind moves it. Each amount is at most 2^38.
+    Incompatible with reservations, topology rules, alternatives and gang layouts.
     """
     subpriority: _builtins.int
-    """The order within the priority class, highest first. In the queue, an absent value counts as 0.
-    A request can preempt an allocation of its own class if both have a subpriority and its own is
-    higher. Requires rules version 3.
+    """The order within the priority class, highest first. In the queue, an absent value counts as 0. A
+    request can preempt an allocation of its own class if both have a subpriority and its own is
+    higher.
     """
     @_builtins.property
     def scorers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -581,14 +578,14 @@ class Terms(_message.Message):
     @_builtins.property
     def providers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The providers to use, at most 8. A kind that one of them offers comes from one of them. Each must
-        offer a requested kind. Requires rules version 4.
+        offer a requested kind.
         """
 
     @_builtins.property
     def roles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Terms.GangRole]:
-        """The last members of a gang, where they differ from the request. `count` includes them and at
-        least one other. At most 32 roles. Incompatible with alternatives, spread, affinity, the other
-        gang terms, reservations and ON_PREEMPT_REQUEUE. Requires rules version 3.
+        """The last members of a gang, where they differ from the request. `count` includes them and at least
+        one other. At most 32 roles. Incompatible with alternatives, spread, affinity, the other gang
+        terms, reservations and ON_PREEMPT_REQUEUE.
         """
 
     def __init__(
@@ -652,13 +649,12 @@ class Idempotency(_message.Message):
     acknowledged: _builtins.int
     """Optional. The caller will never retry a sequence number up to this one, so the session can drop
     those outcomes. Use the lowest sequence still awaiting a response, minus 1. A late duplicate is
-    rejected with KEY_EXPIRED. It has no effect before rules version 4, and servers before 0.4.0
-    reject it, so set it after a response with the trailer `raftalloc-rules`.
+    rejected with KEY_EXPIRED.
     """
     caller_id: _builtins.int
     """Optional, with `key`, and read only by Allocator.Allocate. A random positive number that all
     attempts of one caller share. It tells the caller's own retry from a duplicate delivery of its
-    work; see `AllocateResponse.same_caller`. Servers before 0.9.0 reject it.
+    work; see `AllocateResponse.same_caller`.
     """
     def __init__(
         self,

@@ -30,9 +30,9 @@ the cluster's state produces a `Rejection`. The Allocate methods return it in th
 methods return an error status (see docs/api.md) with the Rejection in the trailing metadata
 `raftalloc-rejection-bin`.
 
-Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known)
-and, if a log entry was written or read, `raftalloc-index`. From rules version 4, the response to
-a write also has that version in `raftalloc-rules`.
+Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known) and,
+if a log entry was written or read, `raftalloc-index`. The response to a write also has the rules
+version in `raftalloc-rules`.
 
 Unused field numbers from 40 to 59 in every message are set aside for recurring and pooled
 reservations, throttles, pools and analytics.

@@ -71,7 +71,7 @@ class UtilizationResponse(_message.Message):
     at_ms: _builtins.int
     """The cluster clock at the time of the response."""
     accepts_sums: _builtins.bool
-    """Whether a limit can name a sum such as `disk.*`, which needs rules version 8."""
+    """Always true: a limit can name a sum such as `disk.*`."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property

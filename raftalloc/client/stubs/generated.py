@@ -26,7 +26,7 @@ from raftalloc.client.stubs.base import Service
 
 
 class AccessService(Service):
-    """Role-based access control. Changes require rules version 2."""
+    """Role-based access control."""
 
     path = "Access"
 
@@ -353,9 +353,9 @@ class AllocatorService(Service):
         timeout: float | None = None,
     ) -> allocator_pb2.RebindResponse:
         """Moves the caller's allocation to the node that an external scheduler chose. It keeps its ID,
-        fencing token and providers. If the node is full, the workflow's allocations that do not run
-        there are placed again, or become unplaced. A node without other work or reservations can be
-        overcommitted. Requires rules version 3.
+        fencing token and providers. If the node is full, the workflow's allocations that do not run there
+        are placed again, or become unplaced. A node without other work or reservations can be
+        overcommitted.
 
         Errors: those of Resize, NOT_FOUND (UNKNOWN_NODE) and POOL_DEDICATED.
         """
@@ -373,7 +373,7 @@ class AllocatorService(Service):
         timeout: float | None = None,
     ) -> allocator_pb2.ReplaceVictimsResponse:
         """Looks for other victims in place of the caller's, which cannot be stopped. If there are too few,
-        nothing changes. Requires rules version 3.
+        nothing changes.
         """
         return await self._caller.write(
             self._method("ReplaceVictims"),
@@ -392,8 +392,8 @@ class AllocatorService(Service):
         placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
         releases it or the grace period expires.
 
-        Both allocations use node capacity. From rules version 2, quotas are charged only once.
-        Repeating the call during the migration returns the same result.
+        Both allocations use node capacity. Quotas are charged only once. Repeating the call during the
+        migration returns the same result.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
         RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
@@ -412,7 +412,6 @@ class AllocatorService(Service):
         timeout: float | None = None,
     ) -> allocator_pb2.TerminateResponse:
         """Ends any principal's allocation, pending request or reservation, and records the reason.
-        Requires rules version 2.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """
@@ -882,9 +881,7 @@ class UsageService(Service):
 
 
 class PoolsService(Service):
-    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names.
-    All writes need rules version 2.
-    """
+    """Manages resource pools. A node or provider belongs to the pool that its `pool` attribute names."""
 
     path = "Pools"
 
@@ -1088,7 +1085,7 @@ class QueueService(Service):
     ) -> queue_pb2.PrioritizeResponse:
         """Changes the priority of a pending request, which keeps its ID and its age. Members that have
         started keep their priority. The caller must be allowed to submit at the new priority, and needs
-        the permission `terminate` for another principal's request. Requires rules version 5.
+        the permission `terminate` for another principal's request.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (NOT_WAITING).
         """
@@ -1247,8 +1244,8 @@ class QuotasService(Service):
     ) -> quotas_pb2.AdjustSpendingResponse:
         """Corrects what a quota or a workflow has spent of its budgets of one kind.
 
-        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas
-        below its own. Needs rules version 4.
+        Other quotas and the usage reports do not change. A scoped caller can adjust only the quotas below
+        its own.
 
         Errors: NOT_FOUND (UNKNOWN_QUOTA, UNKNOWN_BUDGET).
         """
@@ -1326,9 +1323,9 @@ class ReservationsService(Service):
         *,
         timeout: float | None = None,
     ) -> reservations_pb2.CancelReservationResponse:
-        """Cancels a reservation and ends the allocations drawn from it. From rules version 6, all but
-        the caller's own named draws without a lease first get a notice and the grace period. The ID of
-        a recurring reservation cancels all its occurrences.
+        """Cancels a reservation and ends the allocations drawn from it. All but the caller's own named draws
+        without a lease first get a notice and the grace period. The ID of a recurring reservation cancels
+        all its occurrences.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
         """
@@ -1364,8 +1361,8 @@ class SimulationService(Service):
 
 
 class ThrottleService(Service):
-    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted
-    at most `burst + rate * W`. Writes need rules version 2.
+    """Shares a provider's rate limits among all clients. In any interval W, they are together admitted at
+    most `burst + rate * W`.
 
     Acquire and Settle cost one Raft round each and need no client logic. Draw lets a client library
     take tokens in bulk and admit calls locally.

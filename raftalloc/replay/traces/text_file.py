@@ -24,7 +24,10 @@ EXPANSION_MAX: Final = 200
 """Real traces compress far less. Each line also counts `_LINE_COST`, because parsing an empty one takes time."""
 _LINE_COST: Final = 8
 _UNCHECKED_LENGTH: Final = 2 << 20
-_SAVE_AS_UTF_8: Final = 'save it as UTF-8 (in Excel, as "CSV UTF-8"); export a workbook, and unpack any archive but gzip'
+_SAVE_AS_UTF_8: Final = (
+    'save it as UTF-8 (in Excel, as "CSV UTF-8"); '
+    "export a workbook, and unpack any archive but gzip"
+)
 
 
 class _CountingReader:
@@ -81,7 +84,6 @@ def _read_lines(
 
 
 def _normalize(line: str) -> str:
-    line = line.lstrip(
-        "\ufeff"
-    )  # Concatenated files have a byte order mark at the start of each part.
+    # Concatenated files have a byte order mark at the start of each part.
+    line = line.lstrip("\ufeff")
     return unicodedata.normalize("NFC", line)  # macOS may store accents as separate characters.

@@ -194,7 +194,7 @@ async def _align_digests(client: Client, statuses: Statuses) -> Statuses:
         at_ms = max((each.clock_ms for each in current), default=0) + lead_ms
         aligned = await _query_endpoints(client, list(indices), with_digest=True, at_ms=at_ms)
         if len(_successful_responses(aligned)) < len(aligned):
-            break  # An older replica rejects `digest_at_ms`.
+            break  # Keep the earlier answer of a replica that has failed since.
         statuses = statuses | aligned
     return statuses
 
@@ -380,7 +380,7 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
 def _print_lenient_bindings_warning(response: admin_pb2.StatusResponse) -> None:
     if count := response.lenient_bindings_count:
         output.print_line(
-            f"warning: {output.pluralize(count, 'binding')} from before rules version 3 can book "
+            f"warning: {output.pluralize(count, 'binding')} from before release 0.3.0 can book "
             "standing reservations or change other principals' nodes",
             note="repeat `raftalloc auth bind` for those that `auth list` shows as not strict",
             error=True,

@@ -61,7 +61,7 @@ def test_status_takes_the_default_role_from_the_most_current_replica(
 def test_status_warns_of_bindings_that_are_not_strict(fake_cluster, raftalloc):
     fake_cluster.respond("Status", status("n1", rules_version=3, lenient_bindings_count=2))
     result = raftalloc("status", "--strict")
-    assert "2 bindings from before rules version 3" in result.stderr
+    assert "2 bindings from before release 0.3.0" in result.stderr
     assert result.exit_code == Exit.OK
 
 

@@ -107,8 +107,7 @@ SPECS: Final = (
         meaning="The change would end allocations that draw from the reservation's open window.",
         message="cannot change reservation {subject}: it is used by {allocations} allocations",
         remedy=(
-            "change only its size and end, keeping what is drawn (rules version 5), or try again once "
-            "they have ended"
+            "change only its size and end, keeping what is drawn, or try again once they have ended"
         ),
     ),
     RejectionSpec(
