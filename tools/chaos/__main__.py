@@ -22,11 +22,10 @@ from tools.chaos import etcd, power
 from tools.chaos.faults import CLIENTS, FAULTS, GROUPS, RESTART_ALL
 from tools.chaos.injection.planted_bugs import BUGS
 from tools.chaos.links import Links
-from tools.chaos.plan import LATEST_RELEASE, Plan
+from tools.chaos.plan import Plan
 from tools.chaos.report import Report, table
 from tools.chaos.runner import run
 from tools.support.namespaces import Network
-from tools.support.releases import RELEASES
 from tools.support.reporting import say, write
 from tools.support.seeds import fresh_seed
 
@@ -62,7 +61,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         replicas=arguments.replicas,
         bugs=arguments.bugs,
         soak_seconds=(arguments.soak or 0) * 60,
-        release=arguments.release,
     )
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="chaos-", dir=arguments.directory)).resolve()
@@ -119,12 +117,6 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--faults", help=f"used in turn (default kill): {', '.join([*FAULTS, *GROUPS])}")
     add("--rounds", type=int, default=ROUNDS, help=f"number of faults (default {ROUNDS})")
     add("--replicas", type=int, choices=(1, 3, 5), default=3, help="cluster size (default 3)")
-    add(
-        "--release",
-        choices=RELEASES,
-        default=LATEST_RELEASE,
-        help=f"version that an upgrade starts from (default {LATEST_RELEASE})",
-    )
     add(
         "--seed",
         type=int,

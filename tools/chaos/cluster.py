@@ -45,7 +45,6 @@ class ChaosCluster(LocalCluster):
 
     Attributes:
         on_release: The replicas that start with the released software.
-        with_key: The replicas that start with encryption at rest.
         hung_disk_file: While it exists, every replica's `fdatasync` blocks, if the plan has that fault.
     """
 
@@ -58,9 +57,6 @@ class ChaosCluster(LocalCluster):
         self._plan, self._network = plan, network
         self.hung_disk_file = directory / "disks.hung"
         self.on_release = set(plan.replica_ids if plan.upgrades else ())
-        self.with_key = set(
-            plan.replica_ids if plan.encrypted and not plan.starts_without_features else ()
-        )
         create_key_file(directory / "keys")
         (directory / "logs").mkdir()
         for name in self.replica_ids:
@@ -121,7 +117,7 @@ class ChaosCluster(LocalCluster):
 
     def _environment(self, name: str) -> dict[str, str]:
         plan, is_old = self._plan, name in self.on_release
-        source = releases.shared_source(plan.release) if is_old else releases.ROOT
+        source = releases.shared_source(releases.LATEST_RELEASE) if is_old else releases.ROOT
         variables = {
             "PYTHONPATH": os.pathsep.join(map(str, (INJECTION, source))),
             "PYTHONSAFEPATH": "1",
@@ -140,7 +136,7 @@ class ChaosCluster(LocalCluster):
             variables["CHAOS_LAG"] = str(self.lag_file(name))
         if plan.soak_seconds:
             variables["CHAOS_RETENTION_SECONDS"] = str(plan.retention_seconds)
-        if name in self.with_key:
+        if plan.encrypted:
             variables["RAFTALLOC_ENCRYPTION_KEY_FILE"] = str(self.directory / "keys")
         return {**os.environ, **variables}
 

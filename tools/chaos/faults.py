@@ -11,7 +11,7 @@
     lag                 keep a follower from applying entries, then SIGTERM or SIGKILL the leader
     clock               step all wall clocks a little and the leader's a lot, then kill the leader
     certificates        renew all and revoke the old ones, then renew again and let those expire
-    upgrade             upgrade one replica, with the leader last, and finally raise the rules
+    upgrade             upgrade one replica, with the leader last; the rules then rise
     partition-both      cut a minority with the leader off from the other replicas and the clients
     partition-one-way   drop what that minority sends to the other replicas, or receives from them
     partition-peers     cut the leader off from the other replicas, but not from clients
@@ -157,8 +157,7 @@ class Injector:
         """Delay the leader's syncs. The gap is measured until another replica serves."""
         self.hit = [leader]
         self.cluster.slow_disk_file(leader).write_text(str(SLOW_SYNC_SECONDS))
-        if leader not in self.cluster.on_release:
-            await self.cluster.wait_leader(other_than=leader)
+        await self.cluster.wait_leader(other_than=leader)
 
     async def restore_disks(self) -> None:
         """Undo slow syncs."""
@@ -257,14 +256,10 @@ class Injector:
         self._signal(leader, signal.SIGKILL)
 
     async def upgrade_one(self, leader: str) -> None:
-        """Stop one replica, to restart it with the new software or, once all have that, with a key."""
-        cluster = self.cluster
-        pending = cluster.on_release or set(cluster.replica_ids) - cluster.with_key or {leader}
-        name = min(pending, key=lambda each: (each == leader, each))
-        if cluster.on_release:
-            cluster.on_release.remove(name)
-        else:
-            cluster.with_key.add(name)
+        """Stop one replica, to restart it with the new software. Once all have that, stop the leader."""
+        pending = self.cluster.on_release
+        name = min(pending, key=lambda each: (each == leader, each), default=leader)
+        pending.discard(name)
         self._signal(name, signal.SIGTERM)
 
     async def renew_certificates(self, _leader: str) -> None:
@@ -385,7 +380,7 @@ def _fill(path: Path) -> None:
 
 
 def _release_missing() -> str:
-    return next(filter(None, map(releases.unavailable_reason, releases.RELEASES)), "")
+    return releases.unavailable_reason(releases.LATEST_RELEASE)
 
 
 @dataclass(frozen=True, slots=True)

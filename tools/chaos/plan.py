@@ -6,8 +6,6 @@ import itertools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from tools.support.releases import RELEASES
-
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -18,7 +16,6 @@ SLOW_DISK: Final = "slow-disk"
 SLOW_LEADER_DISK: Final = "slow-leader-disk"
 LAG: Final = "lag"
 BLOCKED_API: Final = "blocked-api"
-LATEST_RELEASE: Final = list(RELEASES)[-1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +26,6 @@ class Plan:
         bugs: Names from injection/planted_bugs.py.
         scenarios: Whether the feature scenarios run beside the agents, readers and watchers.
         soak_seconds: If set, the run lasts this long under the soak load, whatever `rounds` is.
-        release: The version that an upgrade starts from.
     """
 
     faults: Sequence[str]
@@ -42,7 +38,6 @@ class Plan:
     encrypted: bool = True
     scenarios: bool = True
     soak_seconds: float = 0.0
-    release: str = LATEST_RELEASE
 
     @property
     def replica_ids(self) -> list[str]:
@@ -55,11 +50,6 @@ class Plan:
         return UPGRADE in self.faults
 
     @property
-    def starts_without_features(self) -> bool:
-        """Whether the initial software lacks encryption, access control and most scenarios."""
-        return self.upgrades and self.release == "0.1.0"
-
-    @property
     def retention_seconds(self) -> float:
         """A soak keeps events for a quarter of its length."""
         return self.soak_seconds / 4
@@ -67,18 +57,15 @@ class Plan:
     def schedule(self) -> Iterator[str]:
         """Yield the fault of each round, in turn. A soak's schedule has no end.
 
-        An upgrade has one step per replica for the software, and then either one per replica for
-        encryption or a single restart on the new rules. The run is extended until it is complete.
+        An upgrade has one step per replica for the software, and then a restart on the new rules.
+        The run is extended until it is complete.
         """
-        restarts = self.replicas if self.starts_without_features else 1
-        steps, rounds = self.replicas + restarts if self.upgrades else 0, 0
+        steps, rounds = self.replicas + 1 if self.upgrades else 0, 0
         has_others = any(name != UPGRADE for name in self.faults)
         for name in itertools.cycle(self.faults):
             wants_more = has_others and (self.soak_seconds or rounds < self.rounds)
             if not (steps or wants_more):
                 return
-            if name in (CERTIFICATES, BLOCKED_API) and steps:
-                continue  # Released replicas do not survive it.
             if steps if name == UPGRADE else wants_more:
                 steps -= name == UPGRADE
                 rounds += 1

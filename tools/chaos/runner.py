@@ -101,7 +101,8 @@ class _Run:
         workload, report = self._workload, self._report
         copy = LogCopy(self._cluster, self._calls.history)
         await workload.start()
-        await self._enable_features()
+        await workload.enable_features()
+        self._say("access control is on")
         if self._soak:
             for task in (self._soak.offer_load(), self._soak.sample(), copy.follow()):
                 workload.spawn(task)
@@ -116,14 +117,10 @@ class _Run:
         inspection = audit.inspect_replicas(self._plan, self._cluster, workload, copy)
         report.add(await self._supervised(inspection))
 
-    async def _enable_features(self) -> None:
-        workload, is_upgraded = self._workload, not self._cluster.on_release
-        if is_upgraded and not workload.has_newest_rules:
-            await workload.raise_rules()
-            self._say(f"raised the rules to version {RULES_VERSION}")
-        if not workload.has_features and (is_upgraded or not self._plan.starts_without_features):
-            await workload.enable_features()
-            self._say("access control is on")
+    async def _await_rules_if_upgraded(self) -> None:
+        if not (self._cluster.on_release or self._workload.has_newest_rules):
+            await self._workload.await_newest_rules()
+            self._say(f"the rules rose to version {RULES_VERSION}")
 
     async def _inject_faults(self) -> None:
         began, report = time.monotonic(), self._report
@@ -134,7 +131,7 @@ class _Run:
             await self._supervised(asyncio.sleep(left if is_over else calm))
             if not is_over:
                 await self._witnessed_round(name)
-                await self._enable_features()
+                await self._await_rules_if_upgraded()
             report.seconds = time.monotonic() - began
             if is_over:
                 return
@@ -145,7 +142,7 @@ class _Run:
         async with contextlib.AsyncExitStack() as stack:
             if FAULTS[name].is_stall or FAULTS[name].keeps_leases:
                 await stack.enter_async_context(self._leases.watching())
-            if name == SLOW_DISK and workload.has_features:
+            if name == SLOW_DISK:
                 admissions = expect_admissions(self._calls, workload.admin, workload.fleet)
                 await stack.enter_async_context(admissions)
             self._record(await self._round(name))

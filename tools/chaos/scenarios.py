@@ -1,4 +1,4 @@
-"""Short, repeated uses of every feature beyond plain allocation. They need rules version 2.
+"""Short, repeated uses of every feature beyond plain allocation.
 
 A scenario ends early if a call is rejected or fails, so everything that it creates expires or is harmless.
 """
@@ -59,7 +59,6 @@ NODE: Final = {"cpu": 8000, "memory": 32 * 1024}
 POOL_NODES: Final = {"secure": 3, "contended": 1, "booked": 2, "serviced": 1, "slot": 1}
 """The pools that are dedicated to the tenant, and their sizes."""
 ELASTIC: Final = "elastic"
-RENEWED_WAITS_RULES: Final = 3
 PAUSE_SECONDS: Final = {
     "change_allocation": 1.0,
     "preempt": 1.0,
@@ -205,9 +204,6 @@ class Scenarios:
 
     async def take_turns(self) -> None:
         """Pass one slot from request to request. The leader holds each reply until its grant."""
-        status = await self._call(self._admin.admin.status, admin_pb2.StatusRequest())
-        if status.rules_version < RENEWED_WAITS_RULES:
-            return
         allocate = partial(self._tenant.allocator.allocate, _reply_wait_ms=REPLY_WAIT_MS_MAX)
         wait = {"wait_ms": 3000, "lease_ttl_ms": 20_000, "renews_wait": True}
         for _ in range(3):

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.api.v1 import access_pb2, admin_pb2
+from raftalloc.api.v1 import access_pb2
 from raftalloc.cli.commands.demo.workload import agent_ids
 from raftalloc.cli.local_cluster import GroupError
 from raftalloc.client.client import Client
@@ -46,12 +46,11 @@ _SCOPES: Final = {_FLEET: "compliance", TENANT: TENANT}
 
 
 class Workload:
-    """Starts with what the release supports. `enable_features` adds the rest."""
+    """Starts with plain allocation. `enable_features` adds the rest."""
 
     def __init__(self, plan: Plan, cluster: ChaosCluster, calls: Calls) -> None:
         """Create the clients. Each prefers another replica, so that followers serve watches too."""
         self.calls = calls
-        self.has_features = False
         self.has_newest_rules = not plan.upgrades
         self._plan, self._cluster = plan, cluster
         endpoints = cluster.endpoints
@@ -86,16 +85,16 @@ class Workload:
             self._watch(name, self.admin)
         await self._require(lambda: self.calls.grants >= FIRST_GRANTS, lambda: "no grants")
 
-    async def raise_rules(self) -> None:
-        """Switch to the newest rules, on which every scenario must complete again."""
-        if problem := await lasting_problem(self._raise_rules):
-            raise GroupError(f"the rules cannot be raised: {problem}")
+    async def await_newest_rules(self) -> None:
+        """Wait for the rules to rise to the newest, on which every scenario must complete again."""
+        if problem := await lasting_problem(self._describe_old_rules):
+            raise GroupError(f"the rules did not rise: {problem}")
         self.has_newest_rules = True
         self.scenarios.passes.clear()
 
     async def enable_features(self) -> None:
         """Turn access control on and start the scenarios."""
-        self.has_features, make = True, self.calls.make
+        make = self.calls.make
         if self._plan.scenarios:
             await self.scenarios.prepare()
         # Standing reservations need more than the role `agent`.
@@ -160,10 +159,9 @@ class Workload:
     def _watch(self, name: str, client: Client) -> None:
         self._watchers.append(asyncio.create_task(self.observers.watch(name, client)))
 
-    async def _raise_rules(self) -> str:
-        """The leader refuses until every replica has reported its support."""
-        await self.admin.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=RULES_VERSION))
-        return ""
+    async def _describe_old_rules(self) -> str:
+        version = (await self.admin.admin.status()).rules_version
+        return "" if version == RULES_VERSION else f"the cluster is on version {version}"
 
     async def _require(self, condition: Callable[[], bool], describe: Callable[[], str]) -> None:
         async def find() -> str:

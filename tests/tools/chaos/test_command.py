@@ -67,16 +67,13 @@ def test_without_root_faults_are_skipped_by_name_except_in_ci(
     ("faults", "rounds", "expected"),
     [
         ("kill pause", 3, "kill pause kill"),
-        ("upgrade", 20, "upgrade " * 6),
-        ("upgrade kill", 2, "upgrade kill " + "upgrade " * 5),
-        ("upgrade kill", 14, "upgrade kill " * 6 + "kill kill"),
-        ("certificates upgrade", 7, "upgrade " * 6 + "certificates"),
+        ("upgrade", 20, "upgrade " * 4),
+        ("upgrade kill", 2, "upgrade kill " + "upgrade " * 3),
+        ("upgrade kill", 14, "upgrade kill " * 4 + "kill " * 6),
     ],
 )
 def test_an_upgrade_is_always_completed_once(faults, rounds, expected):
-    assert (
-        list(Plan(faults.split(), rounds, seed=1, release="0.1.0").schedule()) == expected.split()
-    )
+    assert list(Plan(faults.split(), rounds, seed=1).schedule()) == expected.split()
 
 
 def test_a_soak_ignores_the_number_of_rounds():

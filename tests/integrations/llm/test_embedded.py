@@ -1,4 +1,4 @@
-"""429s and price changes under older rules."""
+"""429s and price changes in an embedded cluster."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -7,23 +7,17 @@ import pytest
 
 from raftalloc import SyncResourceManager
 from raftalloc.integrations.llm import rate_limited
-from raftalloc.server.servicers import writer
-from raftalloc.server.wiring import components
 from tests.integrations.llm.support import eventually
 from tools.support.mock_provider.replies import json_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rules", "percents"), [(4, [50]), (5, [100, 50])])
-def test_the_whole_limit_is_slowed_unless_models_have_rates(
-    provider, tmp_path, monkeypatch, rules, percents
-):
+def test_a_429_slows_only_its_model(provider, tmp_path):
     def read_percents():
         limit = manager.get_rate_limit("aws")
         return [each.rate_percent for each in (limit, *limit.stopped)]
 
-    monkeypatch.setattr(components, "RULES_VERSION", rules)
     provider.script = lambda: json_reply(
         {"message": "Too many requests"}, 429, {"retry-after": "50"}
     )
@@ -32,20 +26,16 @@ def test_the_whole_limit_is_slowed_unless_models_have_rates(
         limiter = manager.rate_limiter("aws", agent_id="risk-0")
         with rate_limited(httpx.Client(trust_env=False, timeout=WAIT_TIMEOUT_S), limiter) as client:
             client.post(f"{provider.url}/model/nova/converse", json={"messages": []})
-        eventually(read_percents, percents)
+        eventually(read_percents, [100, 50])
 
 
 @pytest.mark.slow
-def test_simultaneous_price_changes_are_kept_without_raising_the_rules(tmp_path, monkeypatch):
+def test_simultaneous_price_changes_are_kept(tmp_path):
     def add_price(name):
         manager.update_prices(token_rates={name: {"tokens": 1}})
 
-    monkeypatch.setattr(components, "RULES_VERSION", 5)
-    raised = []
-    monkeypatch.setattr(writer, "SwitchRules", raised.append)
     names = {f"provider{number}" for number in range(8)}
     with SyncResourceManager(data_dir=str(tmp_path), timeout=WAIT_TIMEOUT_S) as manager:
         with ThreadPoolExecutor(len(names)) as pool:
             list(pool.map(add_price, names))
         assert {each.provider for each in manager.get_prices().token_rates} == names
-        assert not raised
