@@ -182,7 +182,6 @@ def subtype_warnings(
     quota: quotas_pb2.QuotaNode,
     offered: Collection[str],
     *,
-    accepts_sums: bool = False,
     summed: Collection[str] = (),
 ) -> Iterator[str]:
     """Describe the limits that a request can avoid by naming an offered subtype of their kind.
@@ -206,7 +205,7 @@ def subtype_warnings(
             sum_helps = kind not in budgeted and not any(each in unsummed for each in uncovered)
             if sum_helps and total in limited:
                 continue
-            target = f"'{total}' to cap their sum" if sum_helps and accepts_sums else "each subtype"
+            target = f"'{total}' to cap their sum" if sum_helps else "each subtype"
             remedy = f"set a limit on {target}"
         if uncovered:
             names = ", ".join(uncovered)

@@ -186,9 +186,7 @@ async def check_kinds(
         warning
         for quota in definitions
         for warning in (
-            *subtype_warnings(
-                quota, offered, accepts_sums=fleet.accepts_sums, summed=fleet.summed_subtypes
-            ),
+            *subtype_warnings(quota, offered, summed=fleet.summed_subtypes),
             *model_warnings(quota, fleet.gpu_models),
         )
     ]
@@ -245,7 +243,6 @@ async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[
         for warning in subtype_warnings(
             definition_from_usage(usage, usage.agent_type),
             subtypes,
-            accepts_sums=known.accepts_sums,
             summed=known.summed_subtypes,
         )
     ]

@@ -66,7 +66,9 @@ def test_calls_leave_a_silent_leader_once_peers_report_another(run: Run, replica
             paused.handlers[ALLOCATE] = hang
             leader.handlers[ALLOCATE] = granted
             follower.handlers[STATUS] = leader.handlers[STATUS] = leader_is(leader.address)
-            calls = [client.allocator.allocate(REQUEST, timeout=25) for _ in range(3)]
+            # A request for several members is not batched, so each is a call of its own.
+            array = allocator_pb2.AllocateRequest(agent_id="a", resources={"cpu": 1000}, count=2)
+            calls = [client.allocator.allocate(array, timeout=25) for _ in range(3)]
             assert await asyncio.wait_for(asyncio.gather(*calls), 10) == [GRANTED] * 3
             first, second = paused.requests(ALLOCATE), leader.requests(ALLOCATE)
             sequences = [
@@ -205,10 +207,11 @@ def test_idle_watch_moves_only_when_its_replica_stops_responding(run, replicas, 
             new.handlers |= {"Events/Watch": idle_at(2), STATUS: leader_is(old.address)}
             watch = client.events.watch(events_pb2.WatchRequest())
             assert (await anext(watch)).index == 1
+            next_response = asyncio.ensure_future(anext(watch))
             await until(lambda: len(old.requests(STATUS)) >= 2)
             assert client.faults == 0
             old.handlers[STATUS], new.handlers[STATUS] = hang, leader_is(new.address)
-            assert (await anext(watch)).index == 2
+            assert (await next_response).index == 2
             await watch.aclose()
 
     run(scenario())

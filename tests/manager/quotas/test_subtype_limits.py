@@ -61,10 +61,9 @@ def test_following_the_warning_ends_it(manager, caplog):
     assert "does not cover" not in caplog.text
 
 
-@pytest.mark.parametrize(("amount", "accepts_sums"), [("5/day", True), ("5/min", False)])
-def test_warning_advises_no_sum_for_a_budget_or_older_rules(amount, accepts_sums):
-    quota = parse_quota_node("a", {"limits": {"api_quota": amount}})
-    (warning,) = subtype_warnings(quota, ["api_quota.maps"], accepts_sums=accepts_sums)
+def test_warning_advises_no_sum_for_a_budget():
+    quota = parse_quota_node("a", {"limits": {"api_quota": "5/day"}})
+    (warning,) = subtype_warnings(quota, ["api_quota.maps"])
     assert "*" not in warning
 
 
@@ -78,7 +77,7 @@ def test_sum_warns_only_of_the_subtypes_that_it_leaves_out(manager, caplog):
     assert caplog.text.count("the limit on cpu.* does not cover cpu.example_com_fpga;") == 2
 
 
-def test_sum_on_older_rules_warns_of_a_subtype_with_a_kubernetes_name():
+def test_sum_warns_of_a_subtype_with_a_kubernetes_name_that_is_not_summed():
     quota = parse_quota_node("a", {"limits": {"cpu.*": 4}})
-    (warning,) = subtype_warnings(quota, ["cpu.amd_epyc_9654", "cpu.x86_64"], accepts_sums=True)
+    (warning,) = subtype_warnings(quota, ["cpu.amd_epyc_9654", "cpu.x86_64"])
     assert "does not cover cpu.amd_epyc_9654;" in warning

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.security.keyring import NO_ENCRYPTION
 from tools.simulation.clock import ReplicaClock
@@ -76,6 +77,7 @@ class Cluster:
             self.ids,
             host=host,
             plan=self._plan,
+            newest_rules=RULES_VERSION,
             content_entries=1_000,
             observers=self._observers,
         )
