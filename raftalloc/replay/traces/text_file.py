@@ -69,7 +69,9 @@ def _read_lines(
     length = count = 0
     while line := readline(LINE_LENGTH_MAX):
         if "\0" in line:  # Binary data, or UTF-16 without a byte order mark.
-            raise InvalidRequest(path, "is not UTF-8 text", _SAVE_AS_UTF_8)
+            raise InvalidRequest(
+                path, "is not UTF-8 text, because it has NUL bytes", _SAVE_AS_UTF_8
+            )
         if len(line) == LINE_LENGTH_MAX:
             raise InvalidRequest(path, "has a line over 1 MiB", "check the path")
         count += 1

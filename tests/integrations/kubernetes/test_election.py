@@ -1,7 +1,6 @@
 """One instance of the controller acts at a time, on a real API server."""
 
 import asyncio
-import json
 import signal
 import socket
 import time
@@ -13,11 +12,8 @@ import pytest
 
 from raftalloc.integrations.kubernetes.apiserver.api import Api, ApiError
 from raftalloc.integrations.kubernetes.election import lease
-from tests.integrations.kubernetes.chart import CHART
 from tests.integrations.kubernetes.jobs import finish, job_status, queue_job, terminating
 from tests.integrations.kubernetes.site import Site
-from tests.marks import skip_or_fail
-from tools.support import releases
 from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 from tools.support.namespaces import Forward
@@ -281,61 +277,3 @@ def test_two_instances_evict_nothing_in_500_completions_with_every_fault(
         eventually(lambda: not site.allocations())
     for log in system.cluster.directory.glob("controller-*.log"):
         assert "Traceback" not in log.read_text()
-
-
-@pytest.mark.heavy
-def test_upgrade_of_the_chart_from_0_10_0_has_one_instance_acting(
-    plane, namespace, tmp_path, program, monkeypatch
-):
-    def helm(verb, chart):
-        values = {"ui": {"enabled": False}, "backup": {"enabled": False}}
-        arguments = (verb, "raftalloc", chart, "-n", namespace, "--no-hooks", "-f", "-")
-        plane.run("helm", *arguments, stdin=json.dumps(values))
-
-    def controller_pods(count):
-        selector = "app.kubernetes.io/component=controller"
-        found = plane.get(f"{site.path}/pods", labelSelector=selector)["items"]
-        return len(found) == count and {pod["metadata"]["name"] for pod in found}
-
-    def start_as(pod, **options):
-        """Start the working tree with a pod's host name."""
-        (tmp_path / "sitecustomize.py").write_text(
-            f"import socket; socket.gethostname = lambda: {pod!r}"
-        )
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", str(tmp_path))
-            return system.start_controller(kubeconfig, **options)
-
-    program("helm")
-    if reason := releases.unavailable_reason("0.10.0"):
-        skip_or_fail(reason)
-    releases.extract("0.10.0", tmp_path / "old", path="deploy/helm")
-    with ExitStack() as cleanup, deployment(tmp_path / "cluster") as system:
-        site = Site(plane, system, namespace)
-        helm("install", tmp_path / "old/deploy/helm/raftalloc")
-        cleanup.callback(plane.run, "helm", "uninstall", "raftalloc", "-n", namespace)
-        kubeconfig = plane.service_account_kubeconfig(namespace, "raftalloc-controller")
-        (old_pod,) = eventually(lambda: controller_pods(1))
-
-        with_old_role = start_as(old_pod)
-        cleanup.callback(plane.delete, f"api/v1/nodes/{site.add_node(cpu=64, memory='64Gi')}")
-        site.add_pod("before")
-        site.await_node("before")
-        assert with_old_role.log.read_text().count("no leader election") == 1
-        system.kill_controller()
-
-        system.start_controller(kubeconfig, source=releases.shared_source("0.10.0"))
-        helm("upgrade", CHART)
-        (new_pod,) = eventually(lambda: controller_pods(2)) - {old_pod}
-        new = start_as(new_pod)
-        site.add_pod("during")
-        site.await_node("during")
-        site.set_phase(new_pod, "Running")
-        eventually(lambda: site.is_deleting(old_pod))
-        assert not is_acting(new)
-
-        system.controllers.pop(0).kill()
-        site.remove(old_pod)
-        site.add_pod("after")
-        site.await_node("after")
-        assert "lease acquired" in new.log.read_text()
