@@ -48,7 +48,7 @@ async def release_if_lapsed(client: Client, decision: Decision, deadline: WaitDe
     """If a member has expired, release the others, so that the caller can repeat its request."""
     if not any(each.end_reason == LEASE_EXPIRED for each in decision.allocations):
         return decision
-    survivors = [each for each in decision.allocations if each.state != each.STATE_ENDED]
+    survivors = [each for each in decision.allocations if not _is_lost(each)]
     if survivors:
         await deadline.read(
             partial(call_each, survivors, partial(release_with_replacements, client))
@@ -92,11 +92,16 @@ def plan_resumption(allocation: types_pb2.Allocation) -> tuple[float, float]:
     return leased_at, loop_time() + delay_s
 
 
+def _is_lost(member: types_pb2.Allocation) -> bool:
+    """A member that has migrated lives on in its replacement."""
+    return member.state == member.STATE_ENDED and member.end_reason != "MIGRATED"
+
+
 def _may_be_late(decision: Decision) -> bool:
     members = decision.allocations
     if not members or not members[0].lease_ttl_ms:
         return False
-    if any(each.state == each.STATE_ENDED and each.end_reason != "MIGRATED" for each in members):
+    if any(map(_is_lost, members)):
         return False
     half_lease_s = members[0].lease_ttl_ms / 2000
     return decision.leased_at is None or loop_time() - decision.leased_at > half_lease_s

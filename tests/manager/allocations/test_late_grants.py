@@ -100,6 +100,18 @@ def test_replay_with_an_ended_member_does_not_count_as_a_new_lease(run, monkeypa
     assert run(late_grants.try_renew_if_late(Mock(), replay)).leased_at == pytest.approx(100 - 18)
 
 
+def test_replay_with_an_expired_member_releases_the_replacement_of_another(run, monkeypatch):
+    expired = types_pb2.Allocation(id=1, state="STATE_ENDED", end_reason="LEASE_EXPIRED")
+    migrated = types_pb2.Allocation(id=2, state="STATE_ENDED", end_reason="MIGRATED")
+    live = types_pb2.Allocation(id=3, state="STATE_LIVE")
+    release = AsyncMock(return_value=None)
+    monkeypatch.setattr(late_grants, "release_with_replacements", release)
+    replay = Decision((expired, migrated, live), None, 0.0, replayed=True)
+    deadline = Mock(read=lambda call: call())
+    assert run(late_grants.release_if_lapsed(Mock(), replay, deadline)).has_lapsed
+    assert sorted(call.args[1].id for call in release.await_args_list) == [2, 3]
+
+
 def test_failed_renewal_of_a_replay_counts_against_its_lease(run, monkeypatch):
     now = 100
 
