@@ -12,7 +12,6 @@ from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model.commands import BEST_FIT
-from raftalloc.core.model.rules import RULES_2, RULES_3
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert import batch_request
@@ -141,17 +140,12 @@ def test_unknown_field_is_found_in_short_and_long_messages(models, suffix, numbe
 
 
 @pytest.mark.parametrize(
-    ("fields", "rules", "is_columnar"),
-    [
-        ({}, RULES_2, True),
-        ({"terms": {"unplaced": True}}, RULES_2, False),
-        ({"terms": {"unplaced": True}}, RULES_3, True),
-        ({"reservation_id": 7}, RULES_VERSION, False),
-    ],
+    ("fields", "is_columnar"),
+    [({}, True), ({"terms": {"unplaced": True}}, True), ({"reservation_id": 7}, False)],
 )
-def test_batch_that_needs_the_writers_checks_is_not_columnar(fields, rules, is_columnar):
+def test_batch_that_needs_the_writers_checks_is_not_columnar(fields, is_columnar):
     state = State()
-    state.rules_version = rules
+    state.rules_version = RULES_VERSION
     forms = [allocate_request(**fields), allocate_request()]
     request = allocator_pb2.ApplyRequest(forms=forms, form=[1, 2] * 5)
     batch = batch_request.parse(request, "me", RequestCache(BEST_FIT).at(state), lambda _: None)
