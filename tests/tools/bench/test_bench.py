@@ -153,7 +153,7 @@ def test_signal_interrupts_cpu_bound_benchmark(number, tmp_path):
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     ) as running:  # fmt: skip
         assert running.stdout is not None
-        assert any("run 1 of" in line for line in running.stdout), "the benchmark did not start"
+        assert any("1000 nodes" in line for line in running.stdout), "the benchmark did not start"
         running.send_signal(number)
         try:
             assert running.wait(20) == Exit.INTERRUPTED
