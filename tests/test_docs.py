@@ -167,7 +167,3 @@ def test_every_script_is_documented():
 def test_changelog_has_the_current_version():
     version = tomllib.loads(read(ROOT / "pyproject.toml"))["project"]["version"]
     assert f"## [{version}]" in read(ROOT / "CHANGELOG.md")
-
-
-def test_readme_warns_about_the_default_role():
-    assert "`raftalloc auth default-role none`" in read(README)

@@ -14,6 +14,9 @@ alerting:
 scrape_configs:
   # Use one job per cluster.
   - job_name: raftalloc
+    # The token that `up` writes, relative to this file. Other clusters have none.
+    authorization:
+      credentials_file: ../../local/metrics/token
     static_configs:
       # The `http` address of every replica. Add the `--http` address of each proxy.
       - targets: ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]

@@ -11,6 +11,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SMALL_BYTES_MAX: Final = 1 << 20
+GITIGNORE: Final = ".gitignore"
+IGNORE_ALL: Final = b"# Created by raftalloc.\n*\n"
 
 
 def read_small(path: Path, bytes_max: int = SMALL_BYTES_MAX) -> bytes:

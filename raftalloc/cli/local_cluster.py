@@ -26,7 +26,11 @@ from typing import TYPE_CHECKING, Final, Self
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.base.small_files import replace_file
 from raftalloc.base.sockets import find_bind_error
-from raftalloc.cli.replicas.directory import create_ignored_directory, lock_directory
+from raftalloc.cli.replicas.directory import (
+    create_ignored_directory,
+    create_token_file,
+    lock_directory,
+)
 from raftalloc.cli.replicas.generated_config import render_config
 from raftalloc.cli.replicas.process import Process
 from raftalloc.cli.replicas.quorum import find_leader
@@ -41,6 +45,7 @@ from raftalloc.config.clusters import (
     RUN_FILE,
     follow_move,
 )
+from raftalloc.config.metrics_token import TOKEN_FILE
 from raftalloc.config.user import ClusterRecord
 from raftalloc.errors import ConfigError, RaftallocError, Unavailable
 from raftalloc.security.expiry import system_time_s
@@ -227,6 +232,8 @@ class LocalCluster:
             self.check_addresses(replica_id)
         create_ignored_directory(self.directory)
         self.ensure_certificates()
+        if self.is_generated:
+            create_token_file(self.directory / TOKEN_FILE)
         if to_start:
             self.started_data_dir = os.path.abspath(self.config.storage.data_dir)
         try:

@@ -74,7 +74,7 @@ class Storage(_Options):
     data_dir: str = option("raftalloc-data")
     event_store: str = option("process", choices=("process", "inline"))
     snapshot_entries: int = option(10_000, low=1)
-    retention_days: int = option(7, low=0, high=36_500)
+    retention_days: int = option(0, low=0, high=36_500)
     retention_gb: int = option(10, low=0, high=1 << 20)
     rollup_days: int = option(400, low=0, high=36_500)
     rollup_gb: int = option(10, low=0, high=1 << 20)
@@ -130,7 +130,7 @@ class Queue(_Options):
 class Roles(_Options):
     """Rights that apply in addition to the replicated bindings. Lists are separated by commas."""
 
-    default: str = option("legacy", choices=("legacy", "none", "viewer", "agent"))
+    default: str = option("none", choices=("none", "viewer", "agent", "legacy"))
     admin: str = option("")
     non_preemptible: str = option("local")
     operator: str = option("local")

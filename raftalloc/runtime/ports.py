@@ -69,7 +69,7 @@ class Disk(Protocol):
         """Return the sorted names in a directory, or an empty list if it does not exist."""
 
     def make_directory(self, path: str) -> None:
-        """Create a directory and its parents."""
+        """Create a directory and its parents, for this user alone."""
 
     def has_free_space(self, path: str, size: int) -> bool:
         """Check that `size` bytes fit in an existing directory, leaving no files behind."""
@@ -107,7 +107,7 @@ class LogDisk(Protocol):
     """File system access for one replica's WAL, with an ordered background work queue."""
 
     def make_directory(self, path: str) -> None:
-        """Create a directory and its parents."""
+        """Create a directory and its parents, for this user alone."""
 
     def list(self, path: str) -> list[str]:
         """Return the sorted names in a directory, or an empty list if it does not exist."""

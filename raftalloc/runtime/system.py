@@ -132,8 +132,11 @@ class SystemDisk:
             return []
 
     def make_directory(self, path: str) -> None:
-        """Create a directory and any missing parents."""
-        Path(path).mkdir(parents=True, exist_ok=True)
+        """Create a directory and any missing parents, for this user alone."""
+        directory = Path(path)
+        if not directory.parent.exists():
+            self.make_directory(str(directory.parent))
+        directory.mkdir(mode=0o700, exist_ok=True)
 
     def has_free_space(self, path: str, size: int) -> bool:
         """Check for `size` free bytes by allocating them temporarily.

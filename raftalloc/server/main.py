@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 import uvloop
 
 from raftalloc.config import load_config
+from raftalloc.config.metrics_token import find_token_file
 from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.runtime.memory import (
@@ -173,6 +174,7 @@ async def serve(
         metrics=running.scrape,
         health=running.unhealthy_reason,
         ready=running.not_ready_reason,
+        token_file=find_token_file(config, replica.replica_id),
     )
     watchers = [
         asyncio.create_task(watch_credentials(running.credentials, ports.clock)),

@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.audit.archive import Archive
 from raftalloc.audit.revocations import LostAccess, plan_repeats, read_lost_access
+from raftalloc.base.small_files import GITIGNORE
 from raftalloc.core.codec import entries
 from raftalloc.core.model.cluster.restores import is_clock_behind
-from raftalloc.errors import DataDirectoryError
+from raftalloc.errors import ConfigError, DataDirectoryError
 from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
@@ -124,12 +125,15 @@ def restore(
     progress: Callable[[str], None] = lambda _what: None,
     source_keys: Keyring = NO_ENCRYPTION,
     clock: Clock | None = None,
+    *,
+    may_decrypt: bool = False,
 ) -> RestoreResult:
     """Create the data directory of every replica, under that replica's active key.
 
     `source` is a backup or a stopped replica's data directory, and is not modified. It is opened
-    with `source_keys` or the key of any replica. Raises ConfigError or DataDirectoryError. After a
-    failure, the directories are as they were.
+    with `source_keys` or the key of any replica. An encrypted source gives unencrypted directories
+    only with `may_decrypt`. Raises ConfigError or DataDirectoryError. After a failure, the
+    directories are as they were.
     """
     rng = SystemRng()
     members = initial_members(config, lambda: rng.token(membership.INCARNATION_BYTES))
@@ -142,6 +146,16 @@ def restore(
     with ExitStack() as cleanup:
         progress(f"checking {source}")
         backup = _open_source(source, keys, lambda: _make_staging(directories[0], cleanup))
+        decrypted = tuple(
+            str(directory)
+            for directory, keyring in zip(directories, keyrings, strict=True)
+            if backup_key_id(backup.path) and not keyring.is_enabled
+        )
+        if decrypted and not may_decrypt:
+            raise ConfigError(
+                f"{source} is encrypted, but {', '.join(decrypted)} would not be; "
+                "give the keys under [encryption] in the configuration, or use --unencrypted"
+            )
         start = _start_log(backup, clock or SystemClock(), config)
         stagings = [_make_staging(directory, cleanup) for directory in directories]
         targets = [
@@ -150,18 +164,13 @@ def restore(
         ]
         progress(f"creating {', '.join(map(str, directories))}")
         start = _fill_directories(backup, start, targets, members)
-        is_encrypted = bool(backup_key_id(backup.path))
         for staging in stagings:
             _publish(staging)
     return replace(
         _summarize(backup, start),
         cluster_id=config.cluster_id,
         directories=tuple(str(each) for each in directories),
-        decrypted_directories=tuple(
-            str(each)
-            for each, keyring in zip(directories, keyrings, strict=True)
-            if is_encrypted and not keyring.is_enabled
-        ),
+        decrypted_directories=decrypted,
     )
 
 
@@ -222,7 +231,7 @@ def _summarize(backup: _VerifiedBackup, start: _Start) -> RestoreResult:
 
 
 def _require_empty(directory: Path) -> None:
-    names = set(SystemDisk().list(str(directory))) - {LOST_AND_FOUND}
+    names = set(SystemDisk().list(str(directory))) - {LOST_AND_FOUND, GITIGNORE}
     if any(name.startswith(STAGING) for name in names):
         raise DataDirectoryError(f"{directory} was left by an interrupted restore; empty it")
     if names:

@@ -124,7 +124,8 @@ class Call:
         certificates: The serial numbers of the connection's certificate and, if the call was
             forwarded, of the original caller's.
         expires_ms: Expiry of the connection's certificate, or 0.
-        is_forwarded: Whether that certificate belongs to a replica that acts for the caller.
+        replica_id: The replica to which that certificate belongs, if any.
+        is_forwarded: Whether that replica acts for the caller.
         token_expires_ms: Expiry of the bearer token, or 0.
         is_token_expired: Whether that has passed, which only a method that settles usage allows.
         authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
@@ -149,6 +150,7 @@ class Call:
     trailing: dict[str, str | bytes] = field(default_factory=dict)
     certificates: tuple[str, ...] = ()
     expires_ms: int = 0
+    replica_id: str = ""
     is_forwarded: bool = False
     is_token: bool = False
     token_expires_ms: int = 0

@@ -1,6 +1,7 @@
 """Create, validate and lock a replica's data directory.
 
     identity.json   cluster ID, replica ID and format version, and the key ID if encrypted
+    .gitignore      keeps the data out of a Git repository around it
     lock            exclusive lock containing the holder's PID
     ballast         space that a served replica frees when the disk is full
     raft/           the Raft log
@@ -26,6 +27,7 @@ import os
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.base.small_files import GITIGNORE, IGNORE_ALL
 from raftalloc.errors import DataDirectoryError
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 
@@ -159,6 +161,7 @@ def _lock_and_initialize(
         for name in SUBDIRECTORIES:
             disk.make_directory(f"{path}/{name}")
         if not found:
+            disk.write(f"{path}/{GITIGNORE}", IGNORE_ALL)
             disk.write(f"{path}/{IDENTITY}", wanted.encode())
     except BaseException:
         unlock()
@@ -267,7 +270,7 @@ def _check_identity(
         unrelated_files = [
             name
             for name in disk.list(path)
-            if name not in (LOCK, f"{IDENTITY}.tmp", LOST_AND_FOUND)
+            if name not in (LOCK, f"{IDENTITY}.tmp", GITIGNORE, f"{GITIGNORE}.tmp", LOST_AND_FOUND)
             and not (name in SUBDIRECTORIES and not disk.list(f"{path}/{name}"))
         ]
         if unrelated_files:

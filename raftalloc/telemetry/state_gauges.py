@@ -449,8 +449,8 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         {
             "raftalloc_history_seconds": "How far back this replica can rebuild past states.",
             "raftalloc_history_shortened": (
-                "1 if `storage.retention_gb` has deleted events that `storage.retention_days` "
-                "would keep."
+                "1 if `storage.retention_gb` has deleted events within `storage.retention_days`, "
+                "or else the last week."
             ),
         },
         _history_rows,

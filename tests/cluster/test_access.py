@@ -98,20 +98,24 @@ async def wait_applied(cluster, replica_ids, index):
     await cluster.close()
 
 
-def test_an_unbound_certificate_keeps_its_rights_until_the_default_role_is_none(cluster):
-    cli(cluster, "quota set green cpu=1", user="old")
-    assert "without a binding has the role legacy" in cli(cluster, "status").output
-    assert "without a binding" not in cli(cluster, "status", user="old").output
-    cli(cluster, "submit cpu=1 --priority critical", user="old")
-    cli(cluster, "auth bind old --role admin", user="old", code=5)
-    cli(cluster, "auth default-role none")
+def test_an_unbound_certificate_has_no_rights_until_a_default_role_is_set(cluster, tmp_path):
+    for command in ("quota list", "quota set green cpu=1", f"backup {tmp_path}/copy"):
+        assert "raftalloc auth bind old" in cli(cluster, command, user="old", code=5).output
+    assert "no roles" in cli(cluster, "auth whoami", user="old").output
+    assert "without a binding" not in cli(cluster, "status").output
+    cli(cluster, "auth bind helper --role viewer", user="rescue")  # From `roles.admin`.
+    (tmp_path / "old.yaml").write_text("default_role: legacy\n")
     try:
-        assert "without a binding" not in cli(cluster, "status").output
-        assert "raftalloc auth bind old" in cli(cluster, "quota list", user="old", code=5).output
-        assert "no roles" in cli(cluster, "auth whoami", user="old").output
-        cli(cluster, "auth bind helper --role viewer", user="rescue")  # From `roles.admin`.
+        for verb in ("diff", "apply"):
+            assert (
+                "opens the cluster" in cli(cluster, f"{verb} --all -f {tmp_path}/old.yaml").output
+            )
+        assert "without a binding has the role legacy" in cli(cluster, "status").output
+        cli(cluster, "quota set green cpu=1", user="old")
+        cli(cluster, "submit cpu=1 --priority critical", user="old")
+        cli(cluster, "auth bind old --role admin", user="old", code=5)
     finally:
-        cli(cluster, "auth default-role legacy")
+        cli(cluster, "auth default-role none")
 
 
 def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
@@ -205,6 +209,7 @@ def test_a_token_replaces_a_certificate_and_never_reaches_a_log(cluster):
 
 def test_revoking_a_certificate_ends_its_open_streams_and_connections(cluster):
     files = certificate(cluster, "eve")
+    cli(cluster, "auth bind eve --role viewer")
 
     async def drain(stream):
         async for response in stream:  # Earlier events may still be in flight.

@@ -18,8 +18,9 @@ from raftalloc.errors import Forbidden, Unauthenticated
 from raftalloc.security.certificates import CertificateAndKey
 from raftalloc.server.rpc import ANONYMOUS
 from tests.cluster.support import issue_client_files
-from tests.telemetry.scrapes import scrape
+from tests.telemetry.scrapes import values
 from tools.support.certificates import Authority
+from tools.support.metrics import fetch_metrics
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -99,7 +100,7 @@ def test_denials_on_every_replica_are_recorded_and_counted(cluster, cli, run):
             for replica_id in cluster.replica_ids
         }
         for replica in cluster.config.replicas:
-            metrics = await scrape(replica.http.port)
+            metrics = values(fetch_metrics(cluster.config, replica.replica_id))
             assert metrics['raftalloc_denials_total{reason="forbidden"}'] == 51
 
     run(scenario())

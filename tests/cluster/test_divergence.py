@@ -21,6 +21,7 @@ from raftalloc.errors import Unavailable
 from raftalloc.runtime.system import SystemDisk
 from raftalloc.storage.directory import DIVERGED
 from raftalloc.storage.rocks import RocksStore
+from tools.support.metrics import fetch_metrics
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -102,7 +103,7 @@ def test_replica_with_altered_events_is_detected_and_rebuilt(tmp_path, run):
                 assert "majority" in reason
                 assert http_get(cluster, victim, "/readyz")[0] == 503
                 assert "has diverged" in http_get(cluster, victim, "/readyz")[1]
-                metrics = http_get(cluster, victim, "/metrics")[1]
+                metrics = fetch_metrics(cluster.config, victim)
                 assert "raftalloc_divergence_index 0.0" not in metrics
                 assert "raftalloc_divergence_index" in metrics
                 transport = cluster.transport(victim)

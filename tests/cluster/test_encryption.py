@@ -4,7 +4,6 @@ import json
 import resource
 import signal
 import sys
-from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -27,6 +26,7 @@ from tests.keys import (
     secret_forms,
 )
 from tests.server.support.rollups import grants_in_rollups
+from tools.support.metrics import fetch_metrics
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(240)]
 SETTINGS = {
@@ -101,8 +101,7 @@ def observable_output(cluster):
     """Return the logs, metrics, configuration and process details that others could read."""
     parts = list(file_contents(cluster.directory / "logs").values())
     for replica in cluster.config.replicas:
-        with urlopen(f"http://{replica.http}/metrics", timeout=30) as response:
-            parts.append(response.read())
+        parts.append(fetch_metrics(cluster.config, replica.replica_id).encode())
         parent = psutil.Process(cluster.pid(replica.replica_id))
         for process in (parent, *parent.children()):
             parts.append(repr((process.cmdline(), process.environ())).encode())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import urllib.request
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +17,7 @@ from raftalloc.errors import Unauthenticated
 from raftalloc.server.main import EXIT_CONFIG, main
 from tests.security.external_ca import Certificate, install, issue_ca, issue_leaf
 from tests.server.support.calls import call_rpc
+from tools.support.metrics import fetch_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,9 +63,7 @@ class ExternalCluster:
         return result.stderr
 
     def exported_expiry(self) -> dict[str, float]:
-        address = self.cluster.config.replica("n1").http
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as response:
-            lines = response.read().decode().splitlines()
+        lines = fetch_metrics(self.cluster.config, "n1").splitlines()
         prefix = "raftalloc_certificate_expiry_timestamp_seconds{"
         return {n.split('"')[1]: float(n.split()[1]) for n in lines if n.startswith(prefix)}
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+import grpc
 import pytest
 
-from raftalloc.api.v1 import admin_pb2
+from raftalloc.api.v1 import access_pb2, access_pb2_grpc, admin_pb2
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.replicas.ports import HOST, free_ports
 from raftalloc.client.client import Client
+from raftalloc.errors import Unauthenticated
+from raftalloc.server.rpc import PRINCIPAL_KEY
 from tests.cluster.support import (
     lose_disk_and_replace,
     register_fleet,
@@ -23,9 +26,6 @@ from tests.cluster.support import (
     wait_for_members,
 )
 from tools.support.waiting import WAIT_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -68,6 +68,29 @@ async def remove_first(client: Client, cluster: LocalCluster) -> None:
     members = await wait_for_members(client, lambda members: "n1" not in members)
     assert sorted(members) == ["n2", "n3", "n4"]
     assert all(member.voter for member in members.values())
+    for name in ("n2", "n3"):  # At least one is a follower, which must not forward the call.
+        await wait_applied(cluster, name, (await client.allocator.list(timeout=20.0)).index)
+        await check_removed_replica_is_refused(cluster, name)
+
+
+async def check_removed_replica_is_refused(cluster: LocalCluster, replica_id: str) -> None:
+    async with Client(
+        [cluster.endpoint(replica_id)], tls=cluster.config.tls_files("n1")
+    ) as removed:
+        with pytest.raises(Unauthenticated, match="n1 is not a member"):
+            await removed.access.who_am_i()
+    files = cluster.config.tls_files("n1")
+    pems = [
+        await asyncio.to_thread(Path(each).read_bytes)
+        for each in (files.ca, files.key, files.certificate)
+    ]
+    credentials = grpc.ssl_channel_credentials(*pems)
+    async with grpc.aio.secure_channel(cluster.endpoint(replica_id), credentials) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="n1 is not a member"):
+            await access_pb2_grpc.AccessStub(channel).SetDefaultRole(
+                access_pb2.SetDefaultRoleRequest(role="viewer"),
+                metadata=((PRINCIPAL_KEY, "local"),),
+            )
 
 
 def test_replacing_adding_and_removing_replicas_loses_nothing(tmp_path, run):

@@ -7,12 +7,12 @@ import re
 import signal
 import subprocess
 
-import aiohttp
 import pytest
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from tests.cluster.support import COMMAND, watch_events
+from tools.support.metrics import fetch_metrics
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
@@ -53,9 +53,7 @@ async def pause(cluster):
 
 
 async def stalled_seconds(cluster):
-    url = f"http://{cluster.config.replica('n1').http}/metrics"
-    async with aiohttp.request("GET", url) as response:
-        text = await response.text()
+    text = await asyncio.to_thread(fetch_metrics, cluster.config, "n1")
     return float(re.search(r"^raftalloc_leader_stall_seconds_total (.+)", text, re.MULTILINE)[1])
 
 

@@ -58,10 +58,15 @@ async def start_prometheus(executable, directory, port, targets, alertmanager_po
     config["alerting"]["alertmanagers"][0]["static_configs"] = [{"targets": alertmanagers}]
     config["scrape_configs"][0]["job_name"] = VARIABLES["$job"]
     config["scrape_configs"][0]["static_configs"] = [{"targets": targets}]
-    (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
+    # The token's path is relative, so the file lies as it does in a clone whose cluster is in `local`.
+    path = directory / "deploy/prometheus/prometheus.yml"
+    path.parent.mkdir(parents=True)
+    if not (directory / "local").exists():
+        del config["scrape_configs"][0]["authorization"]
+    path.write_text(yaml.safe_dump(config))
     command = [
         executable,
-        f"--config.file={directory / 'prometheus.yml'}",
+        f"--config.file={path}",
         f"--storage.tsdb.path={directory / 'tsdb'}",
         f"--web.listen-address=127.0.0.1:{port}",
     ]

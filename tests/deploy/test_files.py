@@ -19,7 +19,9 @@ from tests.deploy.shipped_files import ALERTS, PROMETHEUS
 each_dashboard = pytest.mark.parametrize("path", dashboards.generate(), ids=lambda path: path.stem)
 
 
-@pytest.mark.parametrize("arguments", ["check config prometheus.yml", "test rules alerts_test.yml"])
+@pytest.mark.parametrize(
+    "arguments", ["check config --syntax-only prometheus.yml", "test rules alerts_test.yml"]
+)
 def test_promtool_passes(program, arguments):
     command = [program("promtool"), *arguments.split()]
     done = subprocess.run(command, cwd=PROMETHEUS, capture_output=True, text=True, check=False)

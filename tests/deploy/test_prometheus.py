@@ -95,7 +95,7 @@ def test_dashboards_and_alerts_work_on_a_real_cluster(tmp_path, program, free_po
     executable = program("prometheus")
 
     async def scenario():
-        async with LocalCluster.create(tmp_path / "cluster", any_ports=True) as cluster:
+        async with LocalCluster.create(tmp_path / "local", any_ports=True) as cluster:
             cluster.start()
             targets = [str(replica.http) for replica in cluster.config.replicas]
             async with start_prometheus(

@@ -12,7 +12,7 @@ from raftalloc.audit.archive import Archive, find_gaps
 from raftalloc.config import embedded_config
 from raftalloc.config.options import Encryption
 from raftalloc.core.model.cluster.restores import BLIND_JUMP, JUMP_MIN
-from raftalloc.errors import Compacted, DataDirectoryError, Rejected
+from raftalloc.errors import Compacted, ConfigError, DataDirectoryError, Rejected
 from raftalloc.security.keyring import NO_ENCRYPTION, MissingKey
 from raftalloc.server.offline_backup import back_up_directory
 from raftalloc.storage.backups import read_backup
@@ -85,7 +85,7 @@ def test_everything_is_kept_and_the_source_is_untouched(run, tmp_path, history, 
     assert (file_contents(survivor), listing()) == before
     assert result.warnings == ()
     assert {each.name for each in restored.iterdir()} == {
-        *("identity.json", "lock", "raft", "events", "rollups")
+        *(".gitignore", "identity.json", "lock", "raft", "events", "rollups")
     }
     old_events = [each for each in run(read_events(survivor)) if each.index <= result.index]
 
@@ -246,7 +246,14 @@ def test_encrypted_directory_needs_its_key_and_stays_encrypted(run, tmp_path):
     assert files_with_plaintext(restored) == []
     assert (restored / f"rollups/rollups-{SECOND.active_id}.db").exists()
     assert run(allocate_in(restored, keyed(restored, "new.keys"))).id > last.id
-    result, restored = restore_embedded(source, tmp_path / "plain", source_keys=FIRST)
+    with pytest.raises(ConfigError, match="--unencrypted"):
+        restore_embedded(source, tmp_path / "plain", source_keys=FIRST)
+    assert [each.name for each in (tmp_path / "plain").iterdir()] == ["cluster.toml"]
+    result, restored = restore_embedded(
+        source, tmp_path / "plain", source_keys=FIRST, may_decrypt=True
+    )
+    assert restored.stat().st_mode & 0o777 == 0o700
+    assert (restored / ".gitignore").exists()
     assert result.decrypted_directories == (str(restored),)
 
 

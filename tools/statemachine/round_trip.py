@@ -16,7 +16,7 @@ from raftalloc.config import load_config
 from raftalloc.config.writer import to_yaml
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model.cluster.access import LEGACY, LOCAL
+from raftalloc.core.model.cluster.access import LOCAL, NO_ROLE
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, RegisterNode, SwitchRules
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
@@ -131,7 +131,7 @@ def _access_settings(state: State) -> Iterator[tuple[str, object]]:
     yield "bindings", {replace(binding, strict=True) for binding in usable}
     yield "roles", tables.roles
     yield "limits of principals", tables.limits
-    yield "the role of unbound principals", tables.default_role or LEGACY
+    yield "the role of unbound principals", tables.default_role or NO_ROLE
     former = tables.bindings.keys() - {binding.principal for binding in usable}
     yield "former principals", former
     yield "revoked certificates", tables.revoked

@@ -44,8 +44,8 @@ class Binding(_message.Message):
     `legacy`, and to HIGH for other roles.
     """
     strict: _builtins.bool
-    """Output only. False only for a binding that a release before 0.3.0 made. If true, unlimited
-    reservations need `non-preemptible`, and another principal's nodes need `manage-nodes`.
+    """Output only, and always true. Unlimited reservations need `non-preemptible`, and another principal's
+    nodes need `manage-nodes`.
     """
     def __init__(
         self,

@@ -187,7 +187,7 @@ class StatusResponse(_message.Message):
     default_role: _builtins.str
     """The role of certificate principals that have never had a binding, or `none`. Empty without TLS."""
     lenient_bindings_count: _builtins.int
-    """The number of bindings that allow more than they would if they were strict. See `Binding.strict`."""
+    """Always 0, because every binding is strict."""
     certificate_expires_ms: _builtins.int
     """The expiry time of the replica's certificate in use. Zero if TLS is off."""
     ca_expires_ms: _builtins.int
@@ -219,7 +219,7 @@ class StatusResponse(_message.Message):
     history_from_ms: _builtins.int
     """The time from which this replica can rebuild every past state. Zero if unknown."""
     history_shortened: _builtins.bool
-    """Whether `storage.retention_gb` has deleted events that `storage.retention_days` would keep."""
+    """Whether `storage.retention_gb` has deleted events within `storage.retention_days`, or else the last week."""
     refuses_new_work: _builtins.bool
     """Whether this replica leads and refuses new work, because disk space is low on it or on too many voters."""
     catching_up: _builtins.str

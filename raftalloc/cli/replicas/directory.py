@@ -8,8 +8,9 @@ import os
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.base.small_files import replace_file
+from raftalloc.base.small_files import GITIGNORE, IGNORE_ALL, replace_file
 from raftalloc.cli import output
+from raftalloc.runtime.system import SystemRng
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -18,11 +19,18 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 0.05
 
 
-def create_ignored_directory(directory: Path) -> None:
+def create_ignored_directory(directory: Path, *, mode: int = 0o777) -> None:
     """Keep keys and data out of Git. A directory that has the user's files is left as it is."""
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(mode, parents=True, exist_ok=True)
     if not any(directory.iterdir()):
-        replace_file(directory / ".gitignore", b"# Created by raftalloc.\n*\n")
+        replace_file(directory / GITIGNORE, IGNORE_ALL)
+
+
+def create_token_file(path: Path) -> None:
+    """Write a random bearer token that only this user can read, unless there is one."""
+    if not path.exists():
+        create_ignored_directory(path.parent, mode=0o700)
+        replace_file(path, f"{SystemRng().token(32).hex()}\n".encode(), mode=0o600)
 
 
 @asynccontextmanager

@@ -8,6 +8,8 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.cli.replicas.directory import create_ignored_directory
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
@@ -43,7 +45,7 @@ class Process:
         session would too, but Linux shares the CPU equally among sessions ("autogroup" in sched(7)).
         That starves the leader, and lets low-priority workers compete with the other replicas.
         """
-        log.parent.mkdir(parents=True, exist_ok=True)
+        create_ignored_directory(log.parent, mode=0o700)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         pid = os.posix_spawn(
             sys.executable,

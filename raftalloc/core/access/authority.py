@@ -36,7 +36,6 @@ class Grant:
     pool: str = ""
     max_priority: int = CRITICAL
     source: str = "binding"
-    strict: bool = False
 
     @property
     def is_cluster_wide(self) -> bool:
@@ -152,9 +151,9 @@ class Authority:
         return any(each.covers(state, target) for each in _select(self._all_grants, permission))
 
     def is_denied(self, state: State, permission: str, target: Target) -> bool:
-        """Return whether only strict bindings allow a target, and the principal lacks `permission`."""
-        strict = [each.strict for each in self.grants if each.covers(state, target)]
-        return bool(strict) and all(strict) and not self.also_has(state, permission, target)
+        """Return whether a binding allows a target, but the principal lacks `permission` for it."""
+        is_covered = any(each.covers(state, target) for each in self.grants)
+        return is_covered and not self.also_has(state, permission, target)
 
     def check_target(self, state: State, target: Target) -> None:
         """Raise Forbidden unless one binding allows the target. The error names only own scopes."""

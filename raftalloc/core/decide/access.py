@@ -62,8 +62,6 @@ def _bind(state: State, command: access.Bind) -> Decision:
     other_count = sum((binding.role, binding.quota, binding.pool) != target for binding in existing)
     if other_count >= access.BINDINGS_PER_PRINCIPAL_MAX:
         return _limit_reached("bindings of one principal", access.BINDINGS_PER_PRINCIPAL_MAX)
-    # Under a strict binding, reserved time is limited unless the principal has `NON_PREEMPTIBLE`, and
-    # changing another principal's node needs `MANAGE_NODES`. Bindings made before the rule stay exempt.
     yield RoleBound(
         command.principal, *target, command.max_priority, strict=state.rules.strict_delegation
     )

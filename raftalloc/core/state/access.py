@@ -2,14 +2,11 @@
 
 A principal that has never had a binding gets the default role.
 
-Bindings made with the rule `strict_delegation` are strict, and earlier ones are not. Under a strict
-binding, two permissions reach less far:
+Two permissions are limited:
 
 - `RESERVE` covers only a limited part of the time, unless the principal also has `NON_PREEMPTIBLE`.
   Reserved capacity cannot be preempted, so endless reservations would amount to that permission.
 - `REGISTER_NODES` does not cover other principals' nodes, unless the principal also has `MANAGE_NODES`.
-
-A binding is *lenient* if it is not strict, and its role would be subject to one of these limits.
 """
 
 from __future__ import annotations
@@ -22,11 +19,7 @@ from raftalloc.core.model.cluster.access import (
     ADMIN,
     BUILT_IN_ROLES,
     LOCAL,
-    MANAGE_NODES,
     NO_ROLE,
-    NON_PREEMPTIBLE,
-    REGISTER_NODES,
-    RESERVE,
     CertificateRevoked,
     PrincipalLimitsSet,
     RoleBound,
@@ -54,7 +47,7 @@ class Access:
         revoked: By certificate serial number.
         limits: By principal.
         node_owners: The principal that owns each node, for the limit on `REGISTER_NODES`.
-        protected_time: The recently ended reservation windows of principals with strict bindings.
+        protected_time: The recently ended reservation windows of each principal.
             They still count toward the limit on `RESERVE`; see `core.access.protection`.
     """
 
@@ -68,9 +61,6 @@ class Access:
         self.limits: dict[str, PrincipalLimitsSet] = {}
         self.node_owners: dict[str, str] = {}
         self.protected_time: dict[str, list[Window]] = {}
-        # The cache of `count_lenient`, and the `version` for which it is valid.
-        self._lenient_count = 0
-        self._counted_version = 0
 
     def permissions(self, role: str) -> tuple[str, ...]:
         """Return a role's permissions, or nothing if there is no such role."""
@@ -105,22 +95,6 @@ class Access:
             if not bindings and principal != LOCAL and principal not in node_owners:
                 return principal
         return None
-
-    def count_lenient(self) -> int:
-        """Count the lenient bindings. The cluster status warns of them, so that operators rebind them."""
-        if self._counted_version != self.version:
-            self._lenient_count = sum(map(self._is_lenient, work.counted(self.all_bindings(), 2)))
-            self._counted_version = self.version
-        return self._lenient_count
-
-    def _is_lenient(self, binding: RoleBound) -> bool:
-        """Return whether a binding allows something that it would not if it were strict."""
-        if binding.strict:
-            return False
-        granted = self.permissions(binding.role)
-        escapes_time_limit = RESERVE in granted and NON_PREEMPTIBLE not in granted
-        escapes_ownership = REGISTER_NODES in granted and MANAGE_NODES not in granted
-        return escapes_time_limit or escapes_ownership
 
     def find_token(self, token_id: int) -> TokenIssued | None:
         return next((token for token in self.tokens.values() if token.token_id == token_id), None)

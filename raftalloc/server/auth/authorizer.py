@@ -21,7 +21,7 @@ from raftalloc.server.status import CertificateExpired
 from raftalloc.telemetry.logs import bind_request
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from google.protobuf.message import Message
 
@@ -50,8 +50,15 @@ class Authorizer:
     """Checks credentials, permissions and per-principal limits. Call it inside the gate."""
 
     def __init__(
-        self, *, engine: Engine, policy: AccessPolicy, clock: Clock, cluster_clock: ClusterClock
+        self,
+        *,
+        engine: Engine,
+        policy: AccessPolicy,
+        clock: Clock,
+        cluster_clock: ClusterClock,
+        is_member: Callable[[str], bool],
     ) -> None:
+        self._is_member = is_member
         self._engine = engine
         self._policy = policy
         self._clock = clock
@@ -136,8 +143,17 @@ class Authorizer:
         view = call.view(self._engine.state)
         return redaction.redact_error(view, error) if view else error
 
-    def check_expiry(self, call: Call) -> None:
-        """Reject the call if the connection has outlived its certificate."""
+    def check_connection(self, call: Call) -> None:
+        """Check the connection's certificate for what the leader cannot see in a forwarded call."""
+        self._check_expiry(call)
+        if not call.replica_id or self._is_member(call.replica_id):
+            return
+        problem = f"replica {call.replica_id} is not a member of the cluster"
+        if call.is_forwarded:
+            raise Unavailable(f"{problem}; try another replica")
+        raise Unauthenticated(f"{problem}; use a client's certificate, or add the replica again")
+
+    def _check_expiry(self, call: Call) -> None:
         if not call.expires_ms or call.expires_ms > self._clock.wall_ms():
             return
         if call.is_forwarded:
@@ -151,7 +167,7 @@ class Authorizer:
 
     def _authenticate(self, tables: Access, call: Call, grace_ms: int) -> bool:
         """Check the credentials, and return whether a token identifies the caller."""
-        self.check_expiry(call)
+        self.check_connection(call)
         if call.is_forwarded and call.certificates[0] in tables.revoked:
             raise Unavailable(
                 "the forwarding replica's certificate is revoked; try another replica"

@@ -40,14 +40,7 @@ class AccessPolicy:
             if replace(binding, strict=False) == INITIAL_BINDING:
                 permissions = tuple(each for each in permissions if each not in self._listed)
             found.append(
-                Grant(
-                    binding.role,
-                    permissions,
-                    binding.quota,
-                    binding.pool,
-                    binding.max_priority,
-                    strict=binding.strict,
-                )
+                Grant(binding.role, permissions, binding.quota, binding.pool, binding.max_priority)
             )
         role = self.default_role(tables)
         if not (is_token or principal in tables.bindings or role == access.NO_ROLE):

@@ -135,7 +135,7 @@ def token_to_proto(token: access.TokenIssued) -> pb.Token:
 
 def binding_to_proto(binding: access.RoleBound) -> pb.Binding:
     work.spend(10)
-    return pb.Binding(**asdict(binding))
+    return pb.Binding(**asdict(binding) | {"strict": True})
 
 
 def limits_to_proto(limits: access.PrincipalLimitsSet) -> pb.PrincipalLimits:

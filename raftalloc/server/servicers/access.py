@@ -122,9 +122,7 @@ class AccessServicer:
 
 
 def _grant_to_proto(principal: str, grant: Grant) -> pb.Grant:
-    binding = access.RoleBound(
-        principal, grant.role, grant.quota, grant.pool, grant.max_priority, grant.strict
-    )
+    binding = access.RoleBound(principal, grant.role, grant.quota, grant.pool, grant.max_priority)
     usable = [each for each in grant.permissions if grant.includes(each)]
     return pb.Grant(
         binding=convert.binding_to_proto(binding), permissions=usable, source=grant.source

@@ -151,7 +151,6 @@ class AdminServicer(ReplicasServicer):
             encryption_key_id=self._key_id,
             archive_key_ids=sorted(self._archive_key_ids()),
             default_role=self._default_role(),
-            lenient_bindings_count=state.access.count_lenient(),
             full_tables=[
                 admin_pb2.FullTable(
                     name=table.name,

@@ -204,7 +204,13 @@ class DefaultRoleHandler(Handler[pb.SetDefaultRoleRequest]):
         deleted: Entries[pb.SetDefaultRoleRequest],
         context: Context,
     ) -> Iterator[Step]:
-        yield Step([""], lambda client: client.access.set_default_role(changed[""].request))
+        request = changed[""].request
+        if request.role != access.NO_ROLE:
+            context.notes.append(
+                f"default_role opens the cluster: every certificate without a binding gets the role "
+                f"{request.role}; unless you chose that, set it to none"
+            )
+        yield Step([""], lambda client: client.access.set_default_role(request))
 
 
 class PrincipalLimitHandler(PerObjectHandler[pb.PrincipalLimits]):

@@ -80,10 +80,6 @@ class Forwarder:
                     is_renewed = channels.recover(channel, error)
                     if is_renewed and _had_no_effect(failure) and not rpc.long_poll:
                         continue
-                    # A leader before 0.3 reports this replica's certificate as the caller's.
-                    is_denied = error.code() is grpc.StatusCode.UNAUTHENTICATED
-                    if is_denied and (problem := self.certificate_problem(address)):
-                        failure = Unavailable(f"{problem}; try another replica")
                     raise failure from error
 
     async def _send(

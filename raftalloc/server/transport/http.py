@@ -1,6 +1,6 @@
 """The replica's HTTP endpoints for metrics and health probes.
 
-    /metrics   Prometheus text format
+    /metrics   Prometheus text format; 401 without the bearer token, if there is one
     /healthz   200, or 503 once the replica has stopped permanently
     /readyz    200 if a leader is known and the replica is caught up; else 503 with the reason
 
@@ -10,15 +10,19 @@ connections, the oldest is closed.
 
 from __future__ import annotations
 
+import hmac
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
+from raftalloc.base.small_files import read_small
+from raftalloc.config.metrics_token import TOKEN_FILE
 from raftalloc.runtime.listener import Limits, Listener
 from raftalloc.telemetry.exposition import CONTENT_TYPE
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from pathlib import Path
 
 HEAD_BYTES_MAX: Final = 8 << 10
 BODY_BYTES_MAX: Final = 8 << 10
@@ -36,7 +40,10 @@ class HttpServer(Listener):
         metrics: Callable[[], bytes | Awaitable[bytes]],
         health: Callable[[], str],
         ready: Callable[[], str],
+        token_file: Path | None = None,
     ) -> None:
+        """Raises OSError if `token_file`, which protects the metrics, cannot be read."""
+        token = read_small(token_file).strip() if token_file else None
         routes: dict[str, Callable[[], Awaitable[web.Response]]] = {
             "/metrics": lambda: _metrics_response(metrics()),
             "/healthz": lambda: _probe_response(health()),
@@ -46,6 +53,12 @@ class HttpServer(Listener):
         async def respond(request: web.Request) -> web.Response:
             if request.path not in routes:
                 raise web.HTTPNotFound(text=f"not found; use one of: {', '.join(routes)}\n")
+            if request.path == "/metrics" and token is not None and not _has_token(request, token):
+                raise web.HTTPUnauthorized(
+                    text=f"send the bearer token in {TOKEN_FILE} of the cluster's directory; "
+                    "in Prometheus, name that file in authorization.credentials_file\n",
+                    headers={"WWW-Authenticate": "Bearer"},
+                )
             return await routes[request.path]()
 
         application = web.Application()
@@ -56,6 +69,11 @@ class HttpServer(Listener):
                 HEAD_BYTES_MAX, BODY_BYTES_MAX, REQUEST_SECONDS, CONNECTIONS_MAX, ACCEPT_BACKLOG
             ),
         )
+
+
+def _has_token(request: web.Request, token: bytes) -> bool:
+    header = request.headers.get("Authorization", "").encode(errors="replace")
+    return hmac.compare_digest(header, b"Bearer " + token)
 
 
 async def _metrics_response(body: bytes | Awaitable[bytes]) -> web.Response:

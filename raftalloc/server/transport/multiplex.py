@@ -218,7 +218,10 @@ class CallStream:
     def _start(self, sent: UnaryCall) -> None:
         caller = self._caller
         call = Call(
-            caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
+            caller.principal,
+            certificates=caller.certificates,
+            expires_ms=caller.expires_ms,
+            replica_id=caller.replica_id,
         )
         try:
             rpc = self._parse_envelope(sent, call)

@@ -399,6 +399,10 @@ def _build_dispatcher(
         stall = "" if consensus.is_leader else components.stalls.problem
         return quarantine.reason or (REMOVED if consensus.is_removed else stall)
 
+    def is_member(replica_id: str) -> bool:
+        # A replica with a wiped disk knows no members, but must still report its status through them.
+        return any(each.replica_id == replica_id for each in consensus.members or config.replicas)
+
     long_polls = LongPolls(
         consensus=consensus,
         clock=ports.clock,
@@ -411,6 +415,7 @@ def _build_dispatcher(
         policy=AccessPolicy(config.roles),
         clock=ports.clock,
         cluster_clock=components.clock,
+        is_member=is_member,
     )
     admission = Admission(ports.clock, components.engine.command_cost, metrics.record_shed)
     # Deadlines pass in real time, whichever clock an embedded replica is given.

@@ -34,6 +34,8 @@ OVERSIZE_MAX: Final = 1.25
 """The multiple of the size limit at which pruning no longer waits for a base."""
 NEARLY_FULL: Final = 0.75
 """The share of the size limit above which that limit is taken to be the cause of a short history."""
+EXPECTED_HISTORY_MS: Final = 7 * 86_400_000
+"""Without an age limit, a history that the size limit cuts below this is reported."""
 SNAPSHOT_SHARE: Final = 0.25
 """The part of the store's size that snapshots may take."""
 SMALL_STORE_BYTES: Final = 256 << 20
@@ -92,15 +94,13 @@ class Retention:
         return count
 
     async def is_shortened_by_size(self, now_ms: int) -> bool:
-        """Return whether the size limit has deleted blocks that the age limit would keep."""
+        """Return whether the size limit has deleted blocks within the age limit, or else the last week."""
         await self._measure()
-        if not (self._age_ms_max and self._bytes_max):
+        if not self._bytes_max or self.store_bytes < NEARLY_FULL * self._bytes_max:
             return False
-        if self.store_bytes < NEARLY_FULL * self._bytes_max:
-            return False
+        expected_ms = self._age_ms_max or EXPECTED_HISTORY_MS
         return any(
-            not is_first_block(data)
-            and entries.decode_block(data).at_ms > now_ms - self._age_ms_max
+            not is_first_block(data) and entries.decode_block(data).at_ms > now_ms - expected_ms
             for _, data in await self._store.read(0, 1)
         )
 

@@ -19,7 +19,7 @@ class HistoryExtent:
     Attributes:
         from_index: The lowest index whose state can be rebuilt. 0 if nothing has been deleted.
         from_ms: A time from which every state can be rebuilt, or 0 if it is unknown.
-        is_shortened_by_size: Whether the size limit has deleted events that the age limit would keep.
+        is_shortened_by_size: Whether the size limit has deleted events within the age limit, or else the last week.
     """
 
     from_index: int = 0

@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from raftalloc.api.v1 import allocator_pb2, audit_pb2, events_pb2, fleet_pb2, quotas_pb2
 from raftalloc.cli.commands.events.main import BOOKKEEPING
 from raftalloc.client.client import Client
+from raftalloc.config import embedded_config
 from raftalloc.integrations.export.runner import catch_up
 from raftalloc.integrations.postgres.exporter import PostgresExporter
 from raftalloc.integrations.redis.exporter import RedisExporter
@@ -34,6 +36,8 @@ class ShiftedClock(SystemClock):
 @asynccontextmanager
 async def replica(directory, hours_later=0, config=None):
     """Open an embedded replica. It takes its time from the wall clock at each start."""
+    config = config or embedded_config(directory)
+    config = replace(config, storage=replace(config.storage, retention_days=7))  # For `prune`.
     embedded = await open_embedded(directory, clock=ShiftedClock(hours_later), config=config)
     try:
         async with Client(transport=embedded.transport, timeout=WAIT_TIMEOUT_S) as client:

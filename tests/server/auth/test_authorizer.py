@@ -10,6 +10,8 @@ from raftalloc.api.v1 import access_pb2, allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
 from raftalloc.config.options import Roles
+from raftalloc.core.access.authority import Authority
+from raftalloc.core.access.targets import Target
 from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
 from raftalloc.core.model.cluster import access
 from raftalloc.core.state.access import Access
@@ -23,6 +25,7 @@ from raftalloc.errors import (
 )
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.validation import token_digest
+from tests.core.support.harness import Harness
 from tests.server.auth.support import HOUR_MS, TokenTransport, request, run
 from tests.server.support.calls import call_rpc
 
@@ -113,18 +116,28 @@ def permissions(roles, principal, tables=None):
     return {permission for grant in grants for permission in grant.permissions}
 
 
-def test_default_role_keeps_released_permissions_and_configured_lists_apply():
+def test_default_role_and_configured_lists_apply():
     withheld = {access.NON_PREEMPTIBLE, access.TERMINATE, access.AUDIT, access.MANAGE_ACCESS}
-    assert permissions(Roles(), "bob") == set(access.PERMISSIONS) - withheld
+    assert permissions(Roles(), "bob") == set()
+    assert permissions(Roles(default="legacy"), "bob") == set(access.PERMISSIONS) - withheld
     assert permissions(Roles(), "local") == set(access.PERMISSIONS)
     for listed in ("alice, bob", "*"):
-        assert access.NON_PREEMPTIBLE in permissions(Roles(non_preemptible=listed), "bob")
+        assert access.NON_PREEMPTIBLE in permissions(
+            Roles(default="agent", non_preemptible=listed), "bob"
+        )
     assert access.NON_PREEMPTIBLE not in permissions(Roles(non_preemptible="bob"), "local")
     assert permissions(Roles(default="none", non_preemptible="*"), "bob") == set()
     assert permissions(Roles(default="none", admin="bob"), "bob") == set(access.PERMISSIONS)
     closed = Access()
     closed.default_role = access.NO_ROLE
-    assert permissions(Roles(), "bob", closed) == set()
+    assert permissions(Roles(default="legacy"), "bob", closed) == set()
+
+
+def test_default_role_cannot_book_a_standing_reservation():
+    state = Harness().state
+    grants = AccessPolicy(Roles(default="agent")).grants(state.access, "bob")
+    authority = Authority("bob", access.RESERVE, grants)
+    assert authority.is_denied(state, access.NON_PREEMPTIBLE, Target("agent_type", "default"))
 
 
 def test_limits_stop_one_principal_and_no_other():

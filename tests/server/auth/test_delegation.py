@@ -293,7 +293,7 @@ def test_changing_the_pool_of_a_node_needs_manage_pools():
 
 
 @pytest.mark.slow
-def test_bindings_from_older_rules_keep_their_rights_until_they_are_repeated(monkeypatch):
+def test_bindings_from_older_rules_are_strict_and_keep_their_roles(monkeypatch):
     monkeypatch.setattr(components, "RULES_VERSION", 2)
     monkeypatch.setattr(required_rules, "PREVIOUS_RULES", 2)
 
@@ -306,14 +306,9 @@ def test_bindings_from_older_rules_keep_their_rights_until_they_are_repeated(mon
         monkeypatch.setattr(components.RulesSupport, "members_without", lambda *_: [])
         await harness.admin.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=11))
         await heartbeat(one, "n")
-        await register(two, "n", pool="other")
-        await reserve(agent, standing=True)
-        assert (await harness.admin.admin.status()).lenient_bindings_count == 3
-        await harness.bind("alice", "agent", quota="risk")
-        await harness.bind("host2", "node")
-        for call in (reserve(agent, standing=True), heartbeat(two, "n")):
+        await reserve(agent, duration_ms=HOUR_MS, earliest=True)
+        for call in (reserve(agent, standing=True), register(two, "n", pool="other")):
             with pytest.raises(Forbidden):
                 await call
-        assert (await harness.admin.admin.status()).lenient_bindings_count == 1
 
     run(scenario)

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftalloc.config.options import Storage
 from raftalloc.core.codec import entries
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.service.fsm import thinning
 from raftalloc.service.fsm.retention import Retention
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node
@@ -167,6 +169,15 @@ def test_snapshots_count_towards_the_size_limit(run: Run, state_bytes: int):
     run(run_steadily(retention, store, state_bytes))
     assert run(retention.is_shortened_by_size(now_ms=3_000_000))
     assert 850_000 < retention.store_bytes <= 1_000_000
+
+
+def test_default_keeps_old_events_and_reports_a_history_of_under_a_week(run: Run):
+    store = MemoryStore()
+    retention = Retention(store, age_ms_max=Storage().retention_days * DAY_MS, bytes_max=1_000_000)
+    run(run_steadily(retention, store, state_bytes=2_000))
+    assert run(retention.is_shortened_by_size(now_ms=6 * DAY_MS))
+    assert not run(retention.is_shortened_by_size(now_ms=8 * DAY_MS))
+    assert run(retention.prune(now_ms=25 * DAY_MS)) == 0
 
 
 @pytest.mark.slow

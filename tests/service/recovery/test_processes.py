@@ -4,7 +4,6 @@ import asyncio
 import json
 import re
 import shlex
-import urllib.request
 
 import pytest
 from typer.testing import CliRunner
@@ -13,6 +12,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from tests.cluster.support import run_cli
 from tests.service.recovery import faults
+from tools.support.metrics import fetch_metrics
 from tools.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(400)]
@@ -59,9 +59,7 @@ class FaultyCluster(LocalCluster):
             await asyncio.sleep(0.1)
 
     def metrics(self):
-        address = self.config.replica("n1").http
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as response:
-            return response.read().decode()
+        return fetch_metrics(self.config, "n1")
 
 
 async def recover_from_timer(cluster, monkeypatch):

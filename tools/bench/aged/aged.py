@@ -16,7 +16,6 @@ import os
 import shutil
 import signal
 import time
-import urllib.request
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +34,7 @@ from tools.bench.guard import reference_workload
 from tools.bench.profiling.machine import child_pids, cpu_seconds, resident_mb
 from tools.bench.registry import Bench, Context
 from tools.bench.support.harness import BenchCluster
+from tools.support.metrics import fetch_metrics
 
 NAME: Final = "aged"
 MONTH: Final = Size(days=30, holders=1_000, clients=20_000)
@@ -151,8 +151,7 @@ def _record_cpu(
 
 async def _observe(cluster: OffsetCluster, workload: Workload) -> None:
     """Scrape the metrics and read a report, which also waits for the rollup worker."""
-    url = f"http://{cluster.config.replica(_REPLICA).http}/metrics"
-    await asyncio.to_thread(lambda: urllib.request.urlopen(url, timeout=60).read())
+    await asyncio.to_thread(fetch_metrics, cluster.config, _REPLICA)
     async with workload.connect() as manager:
         await manager.get_allocation_history(time_range="1h")
 

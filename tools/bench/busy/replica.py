@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-import urllib.request
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -31,6 +30,7 @@ from tools.bench.figures import quantiles_ms
 from tools.bench.profiling.machine import cpu_seconds
 from tools.bench.support import trees
 from tools.bench.support.harness import BenchCluster
+from tools.support.metrics import fetch_metrics
 
 CONNECTIONS_PER_SECOND: Final = 300
 SHORT_LEASE_SECONDS: Final = 5
@@ -229,9 +229,7 @@ async def _observe(
 
 def read_metric(running: BenchCluster, name: str, label: str = "") -> float:
     """Sum the leader's series of a metric whose labels contain `label`."""
-    url = f"http://{running.replicas.config.replica(running.leader).http}/metrics"
-    with urllib.request.urlopen(url, timeout=60) as response:
-        lines = response.read().decode().splitlines()
+    lines = fetch_metrics(running.replicas.config, running.leader).splitlines()
     series = (line for line in lines if line.startswith(name) and label in line)
     return sum(float(line.split()[-1]) for line in series)
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-import urllib.request
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2, throttle_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.config import Config
 from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.throttling.throttle import HOLD_MS
 from tools.bench.registry import Bench, Context
 from tools.bench.support.harness import release, request
+from tools.support.metrics import fetch_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -42,13 +43,13 @@ async def measure(context: Context) -> None:
             await call_once_each(context, client, 100 if context.quick else AGENTS)
             await asyncio.sleep(0 if context.quick else HOLD_MS / 1000)  # The permits expire.
             for _ in range(context.runs):
-                await _compare(context, client, cluster.config.replicas[0].http)
+                await _compare(context, client, cluster.config)
 
 
-async def _compare(context: Context, client: Client, http_address: str) -> None:
+async def _compare(context: Context, client: Client, config: Config) -> None:
     deletion = throttle_pb2.DeleteLimitRequest(name=_PROVIDER, each_agent=True)
     operations: dict[str, Callable[[], Awaitable[object]]] = {
-        "scrape": partial(asyncio.to_thread, _scrape, http_address),
+        "scrape": partial(asyncio.to_thread, _scrape, config),
         "list": client.throttle.list_limits,
         "set": partial(set_limit, client, "20/day"),
         "delete": partial(client.throttle.delete_limit, deletion),
@@ -100,10 +101,8 @@ async def set_limit(client: Client, rate: str) -> None:
     await client.throttle.set_limit(limit)
 
 
-def _scrape(address: str) -> None:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{address}/metrics") as response:
-        assert b"each_agent:root" in response.read()
+def _scrape(config: Config) -> None:
+    assert "each_agent:root" in fetch_metrics(config, "n1")
 
 
 BENCH: Final = Bench(NAME, "grants beside a limit with 131,000 agents", measure, lambda _: None)

@@ -104,12 +104,9 @@ def list_bindings(
 
 
 def _print_access(response: pb.ListAccessResponse) -> None:
-    rows = (
-        (each.principal, *_binding_cells(each), "yes" if each.strict else "no")
-        for each in response.bindings
-    )
+    rows = ((each.principal, *_binding_cells(each)) for each in response.bindings)
     output.print_table(
-        output.table("bindings", ("principal", "role", "scope", "max priority", "strict"), rows)
+        output.table("bindings", ("principal", "role", "scope", "max priority"), rows)
     )
     if response.limits:
         _print_limits(response.limits)

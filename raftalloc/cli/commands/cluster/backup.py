@@ -143,6 +143,12 @@ def restore(
             help="Only prove that the source restores, in a temporary directory. Safe beside a running cluster.",
         ),
     ] = False,
+    unencrypted: Annotated[
+        bool,
+        typer.Option(
+            "--unencrypted", help="Allow unencrypted directories from an encrypted source."
+        ),
+    ] = False,
 ) -> None:
     """Create a new cluster's data directories from a backup or a surviving replica.
 
@@ -169,10 +175,8 @@ def restore(
             loaded,
             lambda stage: progress.show("restoring", next(step), steps, stage),
             keys.load(),
+            may_decrypt=unencrypted,
         )
-    if result.decrypted_directories:
-        names = ", ".join(result.decrypted_directories)
-        output.print_line(f"warning: the source is encrypted, but not {names}", error=True)
     _print_warnings(result.warnings)
     if as_json:
         output.show_json(dataclasses.asdict(result))

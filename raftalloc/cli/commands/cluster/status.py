@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.cluster.default_role import needs_attention
 from raftalloc.cli.commands.cluster.full_disk import find_full_disks
 from raftalloc.cli.commands.cluster.membership_advice import find_membership_warnings, find_unadded
 from raftalloc.cli.commands.cluster.status_problems import find_problems, find_warnings
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_SECONDS = 5.0
 """A replica that does not respond within this time is reported as down."""
-_ACCESS_TIMEOUT_SECONDS = 2.0
-"""Without a leader, the bindings cannot be read, and `status` must still end soon."""
 DIGEST_TIMEOUT_SECONDS = 30.0
 DIGEST_LEADS_MS = (300, 1000, 1500)
 """How far ahead each attempt schedules a common digest, so that the request arrives in time."""
@@ -140,7 +137,6 @@ def status(
         )
     else:
         _print_status(statuses, summary)
-        _print_default_role_warning(connection, statuses)
         output.print_line(f"connection: {source}")
         if not summary.leader and (remedy := connection.outage_remedy()):
             output.print_line(remedy, error=True)
@@ -377,27 +373,11 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
         )
 
 
-def _print_lenient_bindings_warning(response: admin_pb2.StatusResponse) -> None:
-    if count := response.lenient_bindings_count:
+def _print_default_role_warning(response: admin_pb2.StatusResponse) -> None:
+    if response.default_role == "legacy":
         output.print_line(
-            f"warning: {output.pluralize(count, 'binding')} from before release 0.3.0 can book "
-            "standing reservations or change other principals' nodes",
-            note="repeat `raftalloc auth bind` for those that `auth list` shows as not strict",
-            error=True,
-        )
-
-
-def _print_default_role_warning(connection: Connection, statuses: Statuses) -> None:
-    responses = _successful_responses(statuses)
-    latest = _latest_status(responses)
-    if latest is None or (role := latest.default_role) in ("", "none"):
-        return
-    brief = replace(connection, timeout=min(connection.timeout, _ACCESS_TIMEOUT_SECONDS))
-    replica_ids = {name for each in responses for name in member_ids(each)}
-    if brief.call(lambda client: needs_attention(client, connection.tls(), replica_ids)):
-        rights = ", which can change nodes, quotas and replicas" if role == "legacy" else ""
-        output.print_line(
-            f"warning: every certificate without a binding has the role {role}{rights}",
+            "warning: every certificate without a binding has the role legacy, "
+            "which can change nodes, quotas and replicas",
             note="give out roles with `raftalloc auth bind`, then run `raftalloc auth default-role none`",
             error=True,
         )
@@ -496,7 +476,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
                 error=True,
             )
         _print_rules_notice(latest.rules_version, responses)
-        _print_lenient_bindings_warning(latest)
+        _print_default_role_warning(latest)
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]

@@ -86,9 +86,8 @@ def find_warnings(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
         names = ", ".join(status.replica_id for status in shortened)
         length_ms = min(status.clock_ms - status.history_from_ms for status in shortened)
         yield Problem(
-            f"{names}: the size limit keeps only {format_duration(max(0, length_ms))} of history, "
-            "less than storage.retention_days",
-            "raise storage.retention_gb if the disk has room, or lower storage.retention_days",
+            f"{names}: the size limit keeps only {format_duration(max(0, length_ms))} of history",
+            "raise storage.retention_gb if the disk has room, or set storage.retention_days to less",
         )
 
 

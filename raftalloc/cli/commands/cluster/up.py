@@ -35,6 +35,7 @@ from raftalloc.config import load_config, load_connection
 from raftalloc.config.clusters import find_local_directory, is_started, started_directories
 from raftalloc.config.discovery import find_cluster
 from raftalloc.config.document import Document
+from raftalloc.config.metrics_token import find_token_file
 from raftalloc.config.user import user_directory
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.security.names import is_loopback
@@ -501,6 +502,8 @@ def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:
         output.print_line(
             f"{name}  {cluster.endpoint(name)}  pid {cluster.pid(name)}  metrics http://{http}/metrics {mark}"
         )
+    if token_file := find_token_file(cluster.config, cluster.replica_ids[0]):
+        output.print_line(f"the metrics need the bearer token in {token_file}")
 
 
 def _killed_note(replica_ids: list[str]) -> str:

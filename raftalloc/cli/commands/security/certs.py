@@ -15,6 +15,7 @@ from raftalloc.cli.connection import local_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.config import load_config
+from raftalloc.core.model.cluster.access import LOCAL
 from raftalloc.errors import ConfigError
 from raftalloc.security.authority import (
     AUDIT_CAS,
@@ -170,6 +171,11 @@ def issue(
         )
     else:
         _print_issued(issued, cluster_config.cluster_id)
+        for name in client or ():
+            if name != LOCAL:
+                output.print_line(
+                    f"give {name} a role with `raftalloc auth bind {name} --role agent`", error=True
+                )
     if any(certificate.status == "stale" for certificate in issued):
         raise typer.Exit(int(output.Exit.FAILURE))
 

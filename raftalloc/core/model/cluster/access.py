@@ -167,7 +167,7 @@ class RoleBound:
         quota: The quota subtree that the binding is confined to, or empty.
         pool: The pool that the binding is confined to, or empty.
         max_priority: The highest priority that the principal may request under it.
-        strict: Whether the limits of rules version 3 on reservations and nodes apply to it.
+        strict: Whether it was made under rules version 3 or later. It makes no difference since version 12.
     """
 
     principal: str

@@ -58,13 +58,6 @@ def test_status_takes_the_default_role_from_the_most_current_replica(
     assert ("without a binding" in raftalloc("status").stderr) == (new == "legacy")
 
 
-def test_status_warns_of_bindings_that_are_not_strict(fake_cluster, raftalloc):
-    fake_cluster.respond("Status", status("n1", rules_version=3, lenient_bindings_count=2))
-    result = raftalloc("status", "--strict")
-    assert "2 bindings from before release 0.3.0" in result.stderr
-    assert result.exit_code == Exit.OK
-
-
 def test_strict_status_fails_on_a_nearly_full_table(fake_cluster, raftalloc):
     table = admin_pb2.FullTable(
         name="quotas", entries_count=60_000, entries_max=65_536, remedy="delete unused quotas"
