@@ -8,7 +8,7 @@ Example:
 
     with SyncResourceManager() as manager:
         manager.start_resource_tracking()  # Offer this machine.
-        with manager.acquire(cpu=1, local=True, wait="1m") as allocation:
+        with manager.acquire(cpu=1, wait="1m") as allocation:
             print("holding one core of", allocation.node_id)
 
 The names exported here are the public Python API. They are imported lazily,
@@ -90,6 +90,7 @@ if TYPE_CHECKING:
         SyncReservation,
         SyncResourceManager,
     )
+    from raftalloc.manager.requires.current import current_allocation
     from raftalloc.manager.timeline import TimelineEvent
     from raftalloc.security.files import TlsFiles
 
@@ -159,6 +160,7 @@ _EXPORT_MODULES = {
     "Unauthenticated": "raftalloc.errors",
     "Unavailable": "raftalloc.errors",
     "UtilizationMetrics": "raftalloc.client.model.results",
+    "current_allocation": "raftalloc.manager.requires.current",
 }
 
 __all__ = [
@@ -226,6 +228,7 @@ __all__ = [
     "Unavailable",
     "UtilizationMetrics",
     "__version__",
+    "current_allocation",
 ]
 
 

@@ -152,7 +152,7 @@ class Rejected(RaftallocError):
 
 
 class AllocationLost(Rejected):
-    """The allocation of an `acquire(..., cancel_on_loss=True)` block ended before the block did.
+    """The allocation of an `acquire` block or a `requires` call ended before the work did.
 
     The `code` is the end reason, such as `PREEMPTED`, or `LEASE_UNCONFIRMED`.
     """

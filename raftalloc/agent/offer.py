@@ -63,27 +63,48 @@ async def check_existing_offer(client: Client, ignored: Collection[str] = ()) ->
         lock.close()
 
 
-async def claim_machine(
-    ignored: Collection[str] = (), sharing_remedy: str = "use that cluster"
-) -> MachineLock:
-    """Return the acquired lock, or raise ConfigError if another allocator offers this machine.
+async def claim_machine(ignored: Collection[str]) -> MachineLock:
+    """Return the acquired lock, or raise ConfigError if another allocator offers this machine."""
+    lock = await lock_machine()
+    try:
+        await check_clusters(ignored, "use that cluster")
+    except BaseException:
+        lock.close()
+        raise
+    return lock
+
+
+async def lock_machine() -> MachineLock:
+    """Return the acquired lock, or raise ConfigError if an embedded replica has it."""
+    lock = MachineLock()
+    try:
+        await _acquire(lock)
+    except BaseException:
+        lock.close()
+        raise
+    return lock
+
+
+async def check_clusters(ignored: Collection[str], sharing_remedy: str) -> None:
+    """Raise ConfigError if a cluster offers this machine.
 
     Args:
         ignored: Endpoints of the clusters that do not count, such as the caller's own.
         sharing_remedy: The way for the caller to use the other cluster instead.
     """
-    lock = MachineLock()
-    try:
-        await _acquire(lock)
-        for cluster in await asyncio.to_thread(_other_clusters, ignored):
-            await _check_cluster(cluster, sharing_remedy)
-        if not ignored:  # The caller is an embedded replica.
-            await _check_inherited_cluster(sharing_remedy)
-        await _wait_for_earlier_work()
-    except BaseException:
-        lock.close()
-        raise
-    return lock
+    for cluster in await asyncio.to_thread(_other_clusters, ignored):
+        await _check_cluster(cluster, sharing_remedy)
+    if not ignored:  # The caller is an embedded replica.
+        await _check_inherited_cluster(sharing_remedy)
+    await _wait_for_earlier_work()
+
+
+def already_offered(holder: str) -> ConfigError:
+    return ConfigError(
+        f"this machine is already offered by the embedded allocator of {holder}; "
+        "try again when that process has ended. To run several programs at once, delete "
+        "their embedded data, and start them after `raftalloc up --detach --register`"
+    )
 
 
 async def is_offered_by(client: Client, *, only_named: bool = False) -> bool:
@@ -139,11 +160,7 @@ async def _acquire(lock: MachineLock) -> None:
         holder = lock.read_holder()
         # For a moment after it is acquired, the file still names the holder before.
         if holder and holder == previous_holder:
-            raise ConfigError(
-                f"this machine is already offered by the embedded allocator of {holder}; "
-                "try again when that process has ended. To run several programs at once, delete "
-                "their embedded data, and start them after `raftalloc up --detach --register`"
-            )
+            raise already_offered(holder)
         previous_holder = holder
         await asyncio.sleep(_POLL_S)
 

@@ -85,7 +85,7 @@ class AcquireOptions(TypedDict, total=False):
     non_preemptible: bool
     on_preempt: str
 
-    local: bool
+    local: bool | None
     node_id: str | None
     pool: str | None
     provider: str | Sequence[str] | None
@@ -102,7 +102,7 @@ def show_keywords(acquire: Method) -> Method:
     defaults = dict.fromkeys(("wait", "local", *_REQUEST_FIELDS, *_OWN_OPTIONS), None)
     keywords = (
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
-        for name, default in (defaults | {"local": False, "cancel_on_loss": False}).items()
+        for name, default in (defaults | {"cancel_on_loss": True}).items()
         if name not in signature.parameters
     )
     parameters = [*positional, *keywords, options.replace(annotation="Amount")]
@@ -113,7 +113,7 @@ def show_keywords(acquire: Method) -> Method:
 def build_message(resources: object, options: Mapping[str, Any]) -> allocator_pb2.AllocateRequest:
     """Validate all arguments of `acquire`, and return the request."""
     message = _convert(resources, options)
-    check_bool(options.get("cancel_on_loss", False), "cancel_on_loss")
+    check_bool(options.get("cancel_on_loss", True), "cancel_on_loss")
     if not (options.get("on_notice") is None or callable(options["on_notice"])):
         raise InvalidRequest("on_notice", "is not callable", "pass a function of the allocation")
     if pool := check_name(options.get("pool"), field="pool", optional=True):
@@ -127,7 +127,8 @@ def build_message(resources: object, options: Mapping[str, Any]) -> allocator_pb
             message.terms.providers.append(node_id)
     if options.get("provider") is not None:
         message.terms.providers.extend(check_providers(options["provider"], "provider"))
-    if check_bool(options.get("local", False), "local") and needs_node(message):
+    local = options.get("local")
+    if local is not None and check_bool(local, "local") and needs_node(message):
         pin(message, HOSTNAME_KEY, os.uname().nodename)
     return message
 

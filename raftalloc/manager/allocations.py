@@ -11,35 +11,25 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP
-from raftalloc.client.handles.pinning import (
-    HOSTNAME_KEY,
-    depends_on_providers,
-    needs_node,
-    pin,
-    unpin,
-    uses_node,
-)
 from raftalloc.client.handles.reuse import reuse_error
 from raftalloc.client.handles.session import discard_all
-from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
 )
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest
 from raftalloc.manager.acquire_options import (
     AcquireOptions,
     build_message,
-    check_pins,
     show_keywords,
 )
 from raftalloc.manager.base import ManagerBase
 from raftalloc.manager.decorator import Requirement, not_a_decorator
 from raftalloc.manager.dropped_handles import hand_out
-from raftalloc.manager.missing_cluster import add_advice
 from raftalloc.manager.misuse import AsyncOnly
+from raftalloc.manager.placed_request import PlacedRequest
 from raftalloc.manager.requires.holds import Owner
-from raftalloc.manager.requires.self_waits import SelfWaitGuard, is_available
+from raftalloc.manager.requires.self_waits import SelfWaitGuard
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
@@ -87,7 +77,7 @@ class AllocationMixin(ManagerBase):
         That can take up to 30 seconds even with a shorter `wait`.
 
         Example:
-            async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer", local=True):
+            async with manager.acquire(cpu=4, memory="8Gi", agent_id="trainer"):
                 await train()
 
         Args:
@@ -101,12 +91,15 @@ class AllocationMixin(ManagerBase):
             wait: Duration to wait for the grant, even through an outage or overload, or True for no
                 limit. By default, the request does not wait.
             lease_ttl: Defaults to 30 seconds; 0 turns the lease off.
-            local: Use this machine's node, found by its `hostname` attribute.
+            local: True requires this machine's node, found by its `hostname` attribute, and False allows
+                any node. By default, a request without a placement of its own is local if this
+                machine has a node with the requested kinds.
             node_id: Use this node.
             pool: Use only nodes in this pool.
             provider: Use this provider, or one of a list, for the kinds that it offers.
-            cancel_on_loss: Cancel the `async with` block if the allocation is lost, and raise
+            cancel_on_loss: By default, a loss cancels the `async with` block, which raises
                 `AllocationLost`. Blocking code cannot be cancelled, and raises when the block ends.
+                With False, a loss is only logged.
             on_notice: A function or coroutine function that receives the allocation when it gets a
                 preemption notice. It runs on the caller's loop, or in a thread for a blocking manager.
 
@@ -130,6 +123,7 @@ class AllocationMixin(ManagerBase):
 
         Nothing is acquired, and no connection is opened, until the function is called. If it
         returns a context manager, an iterator or a future, the resources are held until that ends.
+        The function can read its grant with `current_allocation`.
 
         Example:
             @manager.requires(cpu=2, agent_id="crawler", wait=True)
@@ -142,7 +136,8 @@ class AllocationMixin(ManagerBase):
 
         Returns:
             The decorator. A call of the decorated function can raise the errors of `acquire`.
-            A plain function raises `Rejected` if its wait would deadlock the running event loop.
+            It raises `Rejected` if it would wait for an unfinished result of the same caller, or if
+            a plain function's wait would deadlock the running event loop.
         """
         arguments: dict[str, Any] = {"agent_id": agent_id, **options}
         # This reports a mistake where the function is defined.
@@ -156,7 +151,9 @@ class AllocationMixin(ManagerBase):
             lambda: self._acquire(
                 build_message(resources, arguments), arguments, is_decorated=True
             ),
-            lambda: is_available(self._connect().background, message),
+            lambda: PlacedRequest(
+                self._connect(), build_message(resources, arguments), arguments, is_decorated=True
+            ).is_available(),
             lambda: self._connect().thread,
             waits=bool(message.wait_ms),
         )
@@ -242,32 +239,12 @@ class AllocationMixin(ManagerBase):
         is_decorated: bool = False,
     ) -> Allocation:
         connection = self._connect()
-        session = connection.background
-        deadline = WaitDeadline.of(session.client, message, now=connection.thread.loop.time)
-        is_pinned = options.get("local") and needs_node(message)
-        if (
-            is_pinned
-            and depends_on_providers(message)
-            and not await session.call(deadline.read(lambda: uses_node(session.client, message)))
-        ):
-            unpin(message)
-        elif is_pinned and (hostname := connection.tracked_hostname):
-            unpin(message)
-            pin(message, HOSTNAME_KEY, hostname)
-        guard = SelfWaitGuard(session, message, is_decorated=is_decorated, deadline=deadline)
+        request = PlacedRequest(connection, message, options, is_decorated=is_decorated)
         try:
-            allocation = await connection.thread.call(guard.acquire(), discard)
-        except Rejected as error:
-            try:
-                await session.call(check_pins(session.client, message, options, error))
-            except Rejected as clearer:
-                if connection.lacks_cluster:
-                    add_advice(clearer)
-                raise
-            raise
+            allocation = await connection.thread.call(request.acquire(), discard)
         finally:
             del self  # An error's traceback must not keep a dropped manager connected.
-        if options.get("cancel_on_loss"):
+        if options.get("cancel_on_loss", True):
             allocation._cancel_on_loss()
         if is_decorated:
             return allocation

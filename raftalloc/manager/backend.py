@@ -6,7 +6,6 @@ renewing leases while the application's loop is blocked. Opening and closing blo
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import logging
 import os
@@ -27,13 +26,13 @@ from raftalloc.config import clusters, discovery, load_config
 from raftalloc.config.options import EMBEDDED_REPLICA, Config
 from raftalloc.errors import ConfigError, DataDirectoryError, InvalidRequest
 from raftalloc.manager.embedded_data import default_directory, is_in_use, set_aside_command
+from raftalloc.manager.machine_claim import ClaimingTransport, MachineClaim
 from raftalloc.manager.missing_cluster import AdvisingTransport
 from raftalloc.manager.setup_warning import SetupWarning
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.agent.machine_lock import MachineLock
     from raftalloc.client.rpc.transport import Transport
     from raftalloc.security.files import TlsFiles
 
@@ -217,8 +216,7 @@ class EmbeddedBackend:
         self._users = 0
         self._stays_open = False
         self._config_path = config.path if config else ""
-        self._machine_lock: MachineLock | None = None
-        self._claiming = asyncio.Lock()
+        self.claim = MachineClaim(directory)
         self.thread = LoopThread()
         try:
             self._replica = self.thread.block_on(
@@ -228,9 +226,13 @@ class EmbeddedBackend:
             self.thread.stop()
             raise
 
-    def create_client(self, timeout: float, *, lacks_cluster: bool = False) -> Client:
+    def create_client(
+        self, timeout: float, *, lacks_cluster: bool = False, is_private: bool = True
+    ) -> Client:
         """Create a client for the current event loop."""
         direct: Transport = self._replica.transport
+        if not is_private:
+            direct = ClaimingTransport(direct, self.claim)
         if lacks_cluster:
             direct = AdvisingTransport(direct)
         transport = direct if self.thread.is_current else ThreadedTransport(direct, self.thread)
@@ -238,13 +240,7 @@ class EmbeddedBackend:
 
     async def claim_machine(self) -> None:
         """Become this machine's only allocator until `close`. Run this on `thread`."""
-        from raftalloc.agent.offer import claim_machine  # Slow to import.
-
-        async with self._claiming:
-            if self._machine_lock is None:
-                remedy = _sharing_remedy(self._directory, self._config_path)
-                self._machine_lock = await claim_machine(sharing_remedy=remedy)
-                self._machine_lock.set_holder(self._directory)
+        await self.claim.take_for_machine(_sharing_remedy(self._directory, self._config_path))
 
     def keep_open(self) -> None:
         """Stay open until the program exits, so that its next manager need not recover the data."""
@@ -266,5 +262,4 @@ class EmbeddedBackend:
                 self.thread.block_on(self._replica.close())
             finally:
                 self.thread.stop()
-                if self._machine_lock:
-                    self._machine_lock.close()
+                self.claim.close()

@@ -25,6 +25,7 @@ from raftalloc.manager.backend import (
     lacks_cluster,
     open_backend,
 )
+from raftalloc.manager.local_default import LocalDefault
 from raftalloc.manager.setup_warning import without_setup_warning
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class Connection:
         except BaseException:
             self._backend.close()
             raise
+        self.local_default = LocalDefault(self.background.client)
 
     @property
     def cluster(self) -> Target | None:
@@ -112,6 +114,7 @@ class Connection:
                 with without_setup_warning() if is_unchanged else nullcontext():
                     await self._offer_machine(agent)
                 self._agent = agent
+                self.local_default.forget()
             return self._agent.node_id
 
     async def stop_agent(self) -> None:
@@ -207,7 +210,9 @@ class Connection:
 
     def _create_client(self) -> Client:
         if isinstance(self._backend, EmbeddedBackend):
-            return self._backend.create_client(self._timeout, lacks_cluster=self.lacks_cluster)
+            return self._backend.create_client(
+                self._timeout, lacks_cluster=self.lacks_cluster, is_private=self._is_private
+            )
         return self._backend.create_client(self._timeout)
 
     async def _found_cluster_has_machine(self) -> bool:
@@ -236,6 +241,8 @@ class Connection:
             async with self._create_client() as client:
                 if await is_offered_by(client):
                     await self._backend.claim_machine()
+                elif [node async for node in client.fleet.list_all_nodes() if node.devices]:
+                    await self._backend.claim.take_for_gpus()
         client = self._create_client()
         return Session(client, timeout=self._timeout, thread=self.thread)
 

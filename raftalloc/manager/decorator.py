@@ -16,12 +16,12 @@ from contextlib import (
     nullcontext,
 )
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.requires.futures import is_bare
-from raftalloc.manager.requires.holds import Hold, blocking_request, lazy_holds, warn_once
+from raftalloc.manager.requires.holds import Call, Hold, blocking_request, lazy_holds, warn_once
 from raftalloc.manager.requires.lazy_results import Held, extend_hold
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class _Source:
         """Return whether a new call may have to wait for an earlier one."""
         tasks = [hold.future for hold in lazy_holds() if isinstance(hold.future, asyncio.Future)]
         if asyncio.current_task() in tasks:
-            return False  # Its hold gives way to its own request, but not to that of a new task.
+            return False  # Its own request is rejected as a deadlock, but a new task would wait.
         if self._awaited:
             return True
         granted = filter(None, (each() for each in self._granted.keyrefs()))
@@ -139,20 +139,27 @@ class _Calls:
         self._function = function
         self._name = getattr(function, "__qualname__", "a function")
         self._code = getattr(inspect.unwrap(function), "__code__", self)
+        self._is_async = inspect.iscoroutinefunction(function) or (
+            getattr(function, "__code__", None) is _ASYNC_CONTEXT_MANAGER
+        )
         self._source = source
         self._async_results = async_results
 
     def enter_blocking(self, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
-        with self._hold_blocking(), self._function(*args, **kwargs) as value:
+        hold = self._hold_blocking()
+        with hold, hold.call.running(), self._function(*args, **kwargs) as value:
             yield value
 
     async def enter_async(self, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        async with await self._hold(), self._function(*args, **kwargs) as value:
-            yield value
+        async with await self._hold() as hold:
+            with hold.call.running():
+                async with self._function(*args, **kwargs) as value:
+                    yield value
 
     async def call_async(self, /, *args: Any, **kwargs: Any) -> Any:
         async with await self._hold() as hold:
-            return extend_hold(await self._function(*args, **kwargs), hold)
+            with hold.call.running():
+                return extend_hold(await self._function(*args, **kwargs), hold)
 
     def call_blocking(self, /, *args: Any, **kwargs: Any) -> Any:
         protocol = self._async_results.get(self._code)
@@ -164,7 +171,7 @@ class _Calls:
             if protocol is AsyncIterator:
                 return self._iterate_async(*args, **kwargs)
             return asynccontextmanager(self.enter_async)(*args, **kwargs)
-        with self._hold_blocking() as hold:
+        with self._hold_blocking() as hold, hold.call.running():
             result = extend_hold(self._function(*args, **kwargs), hold)
         if inspect.iscoroutine(result):
             result.close()
@@ -178,23 +185,28 @@ class _Calls:
 
     async def _await_future(self, /, *args: Any, **kwargs: Any) -> Any:
         async with await self._hold() as hold:
-            result = extend_hold(self._function(*args, **kwargs), hold)
-            if inspect.iscoroutine(result):
-                return await result
+            with hold.call.running():
+                result = extend_hold(self._function(*args, **kwargs), hold)
+                if inspect.iscoroutine(result):
+                    return await result
         return await result if asyncio.isfuture(result) else result
 
     async def _iterate_async(self, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         async with await self._hold() as hold:
-            items = extend_hold(self._function(*args, **kwargs), hold)
+            with hold.call.running():
+                items = extend_hold(self._function(*args, **kwargs), hold)
         async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
             async for item in items:
                 yield item
 
     async def _hold(self) -> Hold:
-        return Hold(await self._source.acquire(), self._source, self._name)
+        return self._to_hold(await self._source.acquire())
 
     def _hold_blocking(self) -> Hold:
-        return Hold(self._source.acquire_blocking(), self._source, self._name)
+        return self._to_hold(self._source.acquire_blocking())
+
+    def _to_hold(self, allocation: Allocation) -> Hold:
+        return Hold(allocation, self._source, Call(self._name, self._is_async, ref(allocation)))
 
 
 def _async_protocol(result: object, *, waits: bool) -> type | None:

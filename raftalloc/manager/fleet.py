@@ -61,6 +61,8 @@ class FleetMixin(ManagerBase):
             static: Whether the node stays ready without heartbeats.
 
         Raises:
+            ConfigError: The node has GPUs, this manager has an embedded replica without `data_dir`,
+                and another of your programs already offers this machine or a GPU.
             Rejected: `WRONG_SCOPE` if a node lists a provider resource, or the reverse.
         """
         request = fleet_pb2.RegisterNodeRequest(
@@ -72,6 +74,7 @@ class FleetMixin(ManagerBase):
             static=static,
         )
         response = await self._client.fleet.register_node(request)
+        self._connect().local_default.forget()
         for note in (*response.notes, *await check_subtypes(self._client.quotas, request.capacity)):
             _log.warning("%s", note)
 

@@ -5,7 +5,7 @@ The two share a module because each can create the other.
 Example:
     async with ResourceManager() as manager:  # Your cluster, or else an embedded replica.
         await manager.start_resource_tracking()  # Register this machine as a node.
-        async with manager.acquire(cpu=1, memory="2Gi", agent_id="analyzer_01", local=True):
+        async with manager.acquire(cpu=1, memory="2Gi", agent_id="analyzer_01"):
             ...
 """
 
@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
 from raftalloc.client.client import TIMEOUT_S, check_reachable
-from raftalloc.client.handles.allocation import already_released, discard
+from raftalloc.client.handles.allocation import discard
 from raftalloc.client.handles.reservation import discard_reservation
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.requests import Priority
@@ -40,7 +40,7 @@ from raftalloc.manager.rate_limits import RateLimitMixin
 from raftalloc.manager.requires.holds import blocking_request
 from raftalloc.manager.scheduling import SchedulingMixin
 from raftalloc.manager.setup import SetupMixin
-from raftalloc.manager.sync_handles import SyncAllocation, SyncReservation
+from raftalloc.manager.sync_handles import SyncAllocation, SyncReservation, to_blocking
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -335,7 +335,7 @@ class SyncResourceManager:
         `ResourceManager.acquire` and `ResourceRequest` describe the other keywords.
 
         Example:
-            with manager.acquire(cpu=4, memory="8Gi", local=True, wait="10m"):
+            with manager.acquire(cpu=4, memory="8Gi", wait="10m"):
                 train()
 
         Args:
@@ -347,7 +347,10 @@ class SyncResourceManager:
         Keyword Args:
             wait: Duration to wait for the grant, or True for no limit. By
                 default, the request does not wait.
-            local: Use this machine's node. By default, any node may be chosen.
+            local: True requires this machine's node, and False allows any node.
+                By default, a registered machine uses its own.
+            cancel_on_loss: By default, the block raises `AllocationLost` at its
+                end if the allocation was lost. With False, a loss is only logged.
             agent_id: The holder. Defaults to `python-train` in `train.py`.
             agent_type: Quota to charge. By default, derived from `agent_id`.
             workflow_id: Workflow to attribute the usage to.
@@ -368,7 +371,7 @@ class SyncResourceManager:
             raise InvalidRequest("on_notice", "is async, but the manager blocks", "use a plain def")
         if callable(on_notice):  # On the manager's loop, it would hold up lease renewals.
             options["on_notice"] = lambda allocation: asyncio.to_thread(
-                on_notice, _to_blocking(allocation)
+                on_notice, to_blocking(allocation)
             )
         pending = self.asynchronous.acquire(resources, **options)
         thread = self._thread_for(pending)
@@ -401,14 +404,14 @@ class SyncResourceManager:
             allocations = self._run(
                 self.asynchronous.allocate_many(requests, largest_first=largest_first), discard_all
             )
-        return [_to_blocking(allocation) for allocation in allocations]
+        return [to_blocking(allocation) for allocation in allocations]
 
     def allocations_of(
         self, agent_id: str, *, keep_alive: bool | None = None
     ) -> list[SyncAllocation]:
         """Resume or list an agent's live allocations. See `ResourceManager.allocations_of`."""
         allocations = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
-        return [_to_blocking(allocation) for allocation in allocations]
+        return [to_blocking(allocation) for allocation in allocations]
 
     def rate_limiter(
         self,
@@ -490,23 +493,4 @@ class SyncResourceManager:
 
 def _allocate(thread: LoopThread, pending: Coroutine[Any, Any, Allocation]) -> SyncAllocation:
     with blocking_request():
-        return _to_blocking(thread.block_on(pending, discard))
-
-
-def _to_blocking(allocation: Allocation) -> SyncAllocation:
-    return SyncAllocation(_ThreadRunner(allocation), allocation)
-
-
-class _ThreadRunner:
-    """Runs a handle's calls without its manager, which a released handle must not keep connected."""
-
-    def __init__(self, allocation: Allocation) -> None:
-        self._allocation = allocation
-
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        session = self._allocation._session
-        assert session.thread is not None, "a blocking manager uses only its background session"
-        if session.is_dropped:
-            coroutine.close()
-            raise already_released(self._allocation)
-        return session.thread.block_on(coroutine)
+        return to_blocking(thread.block_on(pending, discard))

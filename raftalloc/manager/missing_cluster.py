@@ -41,7 +41,12 @@ _MISSING_SETUP: Final = (
 
 def add_advice(error: Rejected) -> None:
     """Extend the remedy of an error that missing set-up can cause."""
-    error.remedy = _extend(error.code, error.remedy)
+    set_remedy(error, _extend(error.code, error.remedy))
+
+
+def set_remedy(error: Rejected, remedy: str) -> None:
+    """Replace the remedy, also in a pickled copy of the error."""
+    error.remedy = remedy
     message, fields = error.args
     error.args = message, {**fields, "remedy": error.remedy}
 

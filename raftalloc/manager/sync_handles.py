@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from raftalloc.client.handles.allocation import already_released
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.manager.decorator import not_a_decorator
@@ -196,6 +197,25 @@ class SyncReservation:
     def cancel(self) -> None:
         """Cancel the reservation. See `Reservation.cancel`."""
         self._manager.run(self.asynchronous.cancel())
+
+
+def to_blocking(allocation: Allocation) -> SyncAllocation:
+    return SyncAllocation(_ThreadRunner(allocation), allocation)
+
+
+class _ThreadRunner:
+    """Runs a handle's calls without its manager, which a released handle must not keep connected."""
+
+    def __init__(self, allocation: Allocation) -> None:
+        self._allocation = allocation
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        session = self._allocation._session
+        assert session.thread is not None, "a blocking manager uses only its background session"
+        if session.is_dropped:
+            coroutine.close()
+            raise already_released(self._allocation)
+        return session.thread.block_on(coroutine)
 
 
 def _public_names(handle: object) -> list[str]:

@@ -244,6 +244,12 @@ def python_page() -> Iterator[str]:
     for cls in exported:
         if cls not in exceptions:
             yield from class_blocks(cls)
+    yield "## Functions"
+    for name in names:
+        if inspect.isfunction(function := getattr(raftalloc, name)):
+            yield f"### {name}"
+            yield signature_block(name, function)
+            yield from docstring_blocks(function.__doc__)
     yield "## Results"
     yield "Methods return these types. Programs need not import them."
     for cls in result_classes(exported):

@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from contextlib import chdir
 from pathlib import Path
 
@@ -46,6 +47,48 @@ def test_embedded_programs_take_turns():
             track()
     with chdir("other"):
         assert track()
+
+
+def run_gpu_program(registers=True, options=""):
+    """Run a program with an embedded replica in the directory `other`."""
+    program = f"""
+from raftalloc import SyncResourceManager
+with SyncResourceManager({options}) as manager:
+    if {registers}:
+        manager.register_node("box", {{"cpu": 8}}, devices=["A100"])
+    manager.acquire(gpu=1).release()
+"""
+    command = [sys.executable, "-c", program]
+    return subprocess.run(command, cwd="other", capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+def test_second_program_cannot_grant_a_gpu():
+    with SyncResourceManager() as first:
+        first.register_node("box", {"cpu": 8}, devices=["A100"])
+        assert re.search("ConfigError: .*raftalloc up.*data_dir", run_gpu_program().stderr)
+        assert run_gpu_program(options="data_dir='private'").returncode == 0
+    assert run_gpu_program().returncode == 0
+    with SyncResourceManager():  # Both now have a GPU from an earlier run.
+        assert "raftalloc up" in run_gpu_program(registers=False).stderr
+
+
+@pytest.mark.slow
+def test_program_without_gpus_blocks_no_other():
+    with SyncResourceManager() as first:
+        first.register_node("box", {"cpu": 8})
+        assert run_gpu_program().returncode == 0
+
+
+@pytest.mark.slow
+def test_managers_of_one_process_share_the_lock_until_the_last_closes():
+    Path("third").mkdir()
+    with SyncResourceManager() as first:
+        first.register_node("box", {"cpu": 8}, devices=["A100"])
+        with chdir("third"), SyncResourceManager() as second:
+            second.register_node("box", {"cpu": 8}, devices=["A100"])
+            assert second.start_resource_tracking()
+        assert "already offered" in run_gpu_program().stderr
 
 
 def test_private_manager_neither_blocks_nor_is_blocked():

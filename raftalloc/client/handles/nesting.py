@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.client.handles.pinning import is_pinned_to_host
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.stubs.gpu_memory import may_match
 from raftalloc.core.model.quantities import format_quantity
@@ -143,8 +144,11 @@ async def _exceeds_capacity(
     amount = request.resources[kind]
     needed = members_needed(request)
     alone = beside = 0
-    listing = client.fleet.list_all_nodes(fleet_pb2.ListNodesRequest(page_size=_NODES_PER_PAGE))
-    async with aclosing(listing) as nodes:
+    query = fleet_pb2.ListNodesRequest(page_size=_NODES_PER_PAGE)
+    # The request's one machine is either the holders' node, or else it is not in their way.
+    if is_pinned_to_host(request) and list(held) == [holders[0].node_id]:
+        query.node_id = holders[0].node_id
+    async with aclosing(client.fleet.list_all_nodes(query)) as nodes:
         async for node in nodes:
             if node.provider or may_match(node, request.constraints, request.terms.pool):
                 capacity = node.capacity.get(kind, 0)

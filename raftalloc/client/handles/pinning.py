@@ -52,6 +52,13 @@ def pin(request: allocator_pb2.AllocateRequest, key: str, value: str) -> None:
         constraints.add(key=key, operator=types_pb2.Constraint.OPERATOR_IN, values=[value])
 
 
+def is_pinned_to_host(request: allocator_pb2.AllocateRequest) -> bool:
+    return any(
+        each.key == HOSTNAME_KEY and each.operator == each.OPERATOR_IN and len(each.values) == 1
+        for each in request.constraints
+    )
+
+
 def check_host_size(request: allocator_pb2.AllocateRequest, error: Rejected) -> None:
     """Raise a clearer error if `error` blames the constraints, and the pin is the only one."""
     if error.field != "constraints" or not error.numbers.get("nodes_matching"):

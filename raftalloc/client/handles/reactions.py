@@ -6,12 +6,19 @@ import asyncio
 import inspect
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import AllocationLost, RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+_REMEDY: Final = (
+    "catch AllocationLost and acquire again, or pass cancel_on_loss=False if the work may go on "
+    "without its grant"
+)
+_LEASE_REMEDY: Final = f"pass a lease_ttl that outlasts an outage or a pause; or {_REMEDY}"
+_LEASE_CODES: Final = ("LEASE_EXPIRED", "LEASE_UNCONFIRMED")
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +68,11 @@ class LossGuard:
         self._earlier_cancellations = 0
         self._cause: RaftallocError | None = None
 
+    @property
+    def has_task(self) -> bool:
+        """Whether a loss would cancel a block now."""
+        return self._task is not None
+
     def enter(self) -> None:
         """Guard the current task. A blocking `with` has none, and only raises at its end."""
         self._task = asyncio.current_task()
@@ -84,6 +96,8 @@ class LossGuard:
     def raise_if_lost(self) -> None:
         loss = self._cause or self._get_loss()
         if isinstance(loss, Rejected):
-            raise AllocationLost(loss.code, loss.message, loss.field, loss.remedy, loss.numbers)
+            remedy = _LEASE_REMEDY if loss.code in _LEASE_CODES else _REMEDY
+            raise AllocationLost(loss.code, loss.message, loss.field, remedy, loss.numbers)
         if loss is not None:  # Renewal failed for good, as with a revoked token.
-            raise AllocationLost("LEASE_UNCONFIRMED", f"the lease could not be renewed: {loss}")
+            message = f"the lease could not be renewed: {loss}"
+            raise AllocationLost("LEASE_UNCONFIRMED", message, remedy=_REMEDY)

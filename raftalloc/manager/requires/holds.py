@@ -29,6 +29,7 @@ AnyFuture: TypeAlias = asyncio.Future[Any] | concurrent.futures.Future[Any]
 
 _ABANDON_TIMEOUT_S: Final = 1.0
 _BLOCKED: Final[ContextVar[Owner | None]] = ContextVar("raftalloc_blocked", default=None)
+CURRENT_CALL: Final[ContextVar[Call | None]] = ContextVar("raftalloc_call", default=None)
 _LAZY_HOLDS: Final[WeakKeyDictionary[Hold, None]] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_LAZY_HOLDS.clear)
 
@@ -87,6 +88,28 @@ def blocking_request() -> Iterator[None]:
         _BLOCKED.reset(token)
 
 
+@dataclass(slots=True, eq=False)
+class Call:
+    """One call of a decorated function, which its lazy result continues."""
+
+    name: str
+    is_async: bool
+    allocation: ref[Allocation]
+    """Weak, because every task that the call starts inherits this object."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Make this the call that `current_allocation` reads."""
+        outer = CURRENT_CALL.get()
+        CURRENT_CALL.set(self)
+        try:
+            yield
+        finally:
+            # A framework may end a block in another context, where `reset` would fail.
+            if CURRENT_CALL.get() is self:
+                CURRENT_CALL.set(outer)
+
+
 class Source(Protocol):
     """Acquires a function's resources."""
 
@@ -119,11 +142,12 @@ class Hold:
     """An allocation that is released at the end of a plain or async block, or when it is dropped."""
 
     def __init__(
-        self, allocation: Allocation, source: Source, name: str, state: State = State.IN_BLOCK
+        self, allocation: Allocation, source: Source, call: Call, state: State = State.IN_BLOCK
     ) -> None:
         self.allocation: Allocation | None = allocation
         self.future: AnyFuture | None = None
-        self.name = name
+        self.call = call
+        self.name = call.name
         self._source = source
         self._now = _thread_of(allocation).loop.time
         self.has_resumed = False
@@ -148,7 +172,7 @@ class Hold:
             allocation._guard.exit(None)
         self.raise_if_lost()
         self._take()
-        hold = Hold(allocation, self._source, self.name, state)
+        hold = Hold(allocation, self._source, self.call, state)
         _LAZY_HOLDS[hold] = None
         return hold
 
@@ -179,11 +203,16 @@ class Hold:
 
     def suspend(self) -> Allocation | None:
         """Give up the allocation until the next use. The caller must release it."""
-        return self._give_way(State.SUSPENDED, "acquires them again when it is used")
-
-    def end_early(self) -> Allocation | None:
-        """Give up the allocation for good. The caller must release it."""
-        return self._give_way(State.ENDED, "continues without them")
+        with self.lock:
+            if self.allocation is None:
+                return None
+            allocation = self._take(State.SUSPENDED)
+        warn_once(
+            self.name,
+            "returned a result whose resources this program requested again, so the result acquires "
+            "them again when it is used; finish or close each result before the next call",
+        )
+        return allocation
 
     def finish(self) -> None:
         """Release for a future that is done. Until then, new requests can see the hold and await that."""
@@ -232,21 +261,10 @@ class Hold:
     def _resume_with(self, allocation: Allocation, state: State) -> None:
         with self.lock:
             self.allocation = allocation
+            self.call.allocation = ref(allocation)
             self.has_resumed = True
             self._become(state)
         enter_block(allocation._trackers)
-
-    def _give_way(self, state: State, effect: str) -> Allocation | None:
-        with self.lock:
-            if self.allocation is None:
-                return None
-            allocation = self._take(state)
-        warn_once(
-            self.name,
-            f"returned a result whose resources this program requested again, so the result {effect}; "
-            "finish or close each result before the next call",
-        )
-        return allocation
 
     def _take(self, state: State = State.ENDED) -> Allocation | None:
         with self.lock:

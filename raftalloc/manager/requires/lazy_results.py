@@ -147,9 +147,13 @@ class Held:
         hold.resume_blocking(State.IN_STEP)
         try:
             hold.raise_if_lost()
-            return advance(*args)
+            with hold.call.running():
+                return advance(*args)
+        except StopIteration:
+            hold.__exit__(None, None, None)
+            raise
         except BaseException as error:
-            if isinstance(error, StopIteration) or isinstance(self._result, Generator):
+            if isinstance(self._result, Generator):
                 hold.__exit__(type(error), error, None)
             raise
         finally:
@@ -162,9 +166,13 @@ class Held:
         await hold.resume(State.IN_STEP)
         try:
             hold.raise_if_lost()
-            return await advance(*args)
+            with hold.call.running():
+                return await advance(*args)
+        except StopAsyncIteration:
+            await hold.__aexit__(None, None, None)
+            raise
         except BaseException as error:
-            if isinstance(error, StopAsyncIteration) or isinstance(self._result, AsyncGenerator):
+            if isinstance(self._result, AsyncGenerator):
                 await hold.__aexit__(type(error), error, None)
             raise
         finally:
@@ -192,7 +200,8 @@ class _HeldBlock(Held):
         self._hold.resume_blocking(State.IN_BLOCK)
         with ExitStack() as stack:
             stack.enter_context(self._hold)
-            value = self._result.__enter__()
+            with self._hold.call.running():
+                value = self._result.__enter__()
             stack.pop_all()
         return value
 
@@ -208,7 +217,8 @@ class _HeldAsyncBlock(Held):
         await self._hold.resume(State.IN_BLOCK)
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._hold)
-            value = await self._result.__aenter__()
+            with self._hold.call.running():
+                value = await self._result.__aenter__()
             stack.pop_all()
         return value
 

@@ -1,14 +1,15 @@
 """Keep a request from waiting for resources that only its own caller could release.
 
-The hold of an idle result gives way. A block or a future with work behind it does not, so a request that
-would stop their event loop is rejected instead. All of this runs on the loop of the request's session.
+The hold of an unused result gives way, and acquires again. Work that has begun keeps its grant, so a
+request that would stop that work is rejected. All of this runs on the loop of the request's session.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -36,6 +37,8 @@ _FIRST_CHECK_S: Final = 0.05
 _CHECK_INTERVAL_S_MAX: Final = 1.0
 _LOOPS: Final[WeakKeyDictionary[Allocation, ref[asyncio.AbstractEventLoop]]] = WeakKeyDictionary()
 """The event loop on which each grant of `acquire` was requested. A loop can refer to its grants."""
+_WAITING: Final[WeakKeyDictionary[SelfWaitGuard, None]] = WeakKeyDictionary()
+"""The guards of this process whose requests are queued."""
 _DEADLOCK: Final = Refusal(
     "NO_CAPACITY",
     "deadlock: waiting would block the event loop that must release these resources",
@@ -60,29 +63,37 @@ class SelfWaitGuard:
         self._deadline = deadline
         self._is_decorated = is_decorated
         self._caller = Owner.of_request()
+        self._deadlock: Refusal | None = None
 
     async def acquire(self) -> Allocation:
         """Call `Session.acquire`."""
         while True:
             try:
                 allocation = await self._submit(self._session.acquire)
-                if allocation.refusal is _DEADLOCK:
-                    raise Rejected(**asdict(_DEADLOCK))
             except Rejected as error:
-                if not await self._make_room(error.code):
+                if await self._make_room(error.code):
+                    continue
+                if self._deadlock is None:
                     raise
-            else:
-                if self._caller.loop is not None:
-                    _LOOPS[allocation] = ref(self._caller.loop)
-                return allocation
+            if self._deadlock is not None:
+                raise Rejected(**asdict(self._deadlock))
+            if self._caller.loop is not None:
+                _LOOPS[allocation] = ref(self._caller.loop)
+            return allocation
 
     async def allocate(self) -> Allocation:
         """Call `Session.allocate`."""
         while True:
             allocation = await self._submit(self._session.allocate)
             refusal = allocation.refusal
-            if allocation or refusal is None or not await self._make_room(refusal.code):
+            if allocation or refusal is None or self._deadlock is not None:
                 return allocation
+            if not await self._make_room(refusal.code):
+                return (
+                    Allocation(self._session, (), refusal=self._deadlock)
+                    if self._deadlock
+                    else allocation
+                )
 
     async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
         BLOCKS_LOOP.set(self._caller.blocks_loop)
@@ -96,26 +107,36 @@ class SelfWaitGuard:
         def on_queued(queued: allocator_pb2.Queued) -> None:
             if watchers:  # The earlier request lapsed.
                 watchers.pop().cancel()
+            _WAITING[self] = None
             watchers.append(asyncio.create_task(self._watch(queued, scope)))
 
         # Only a blocked loop or a rival hold needs the watcher from the start.
         is_urgent = bool(self._caller.blocks_loop or self._rival_holds())
         listener = QueueListener(on_queued, is_urgent)
-        note = WAIT_NOTE.set(self._describe_own_future)
+        outer_note = WAIT_NOTE.get()
+        note = WAIT_NOTE.set(lambda: self._describe_own_result() or outer_note())
         try:
             async with asyncio.timeout(None) as scope:
-                return await submit(self._request, listener=listener, deadline=self._deadline)
+                allocation = await submit(self._request, listener=listener, deadline=self._deadline)
         except TimeoutError:
-            return Allocation(self._session, (), refusal=_DEADLOCK)
+            return Allocation(self._session, (), refusal=self._deadlock)
+        else:
+            self._deadlock = None  # The outcome may have overtaken the watcher's timeout.
+            return allocation
         finally:
+            _WAITING.pop(self, None)
             WAIT_NOTE.reset(note)
             for watcher in watchers:
                 watcher.cancel()
 
-    def _describe_own_future(self) -> str:
+    def _describe_own_result(self) -> str:
         for hold in self._rival_holds():
             if hold.is_working and self._is_own(hold):
                 return f"the caller waits for its own future, which {hold.name} returned"
+            if self._is_stopped_by_caller(hold):
+                return (
+                    f"the caller has not finished a result of {hold.name}, which holds some of it"
+                )
         return ""
 
     async def _watch(self, queued: allocator_pb2.Queued, scope: asyncio.Timeout) -> None:
@@ -125,9 +146,10 @@ class SelfWaitGuard:
         while True:
             await self._suspend_idle(HANDOVER_S)
             with suppress(RaftallocError):  # The next check asks again.
-                if await self._end_own(question):
+                if await self._suspend_own(question):
                     interval = _FIRST_CHECK_S
-                elif await self._blocks_holders(question, Refusal.of(queued.why)):
+                elif deadlock := await self._find_deadlock(question, Refusal.of(queued.why)):
+                    self._deadlock = deadlock
                     scope.reschedule(0)
                     return
             await asyncio.sleep(interval)
@@ -140,7 +162,17 @@ class SelfWaitGuard:
         self._request.wait_ms = 0  # Its wait, if any, is over.
         question = allocator_pb2.ExplainRequest(request=self._request)
         question.request.renews_wait = False
-        return await self._suspend_idle(0) or await self._end_own(question)
+        if await self._suspend_idle(0) or await self._suspend_own(question):
+            return True
+        if not self._stopped_holds():
+            return False
+        if await self._release_dropped():
+            return True
+        short = await self._short_kinds(question)
+        for hold in self._stopped_holds():
+            if _kinds(hold.allocation) & short:
+                self._deadlock = replace(_unfinished(hold), code=code)
+        return False
 
     async def _suspend_idle(self, handover_s: float) -> bool:
         """Suspend one hold whose result is not being read, as in the list of a `gather`."""
@@ -156,38 +188,80 @@ class SelfWaitGuard:
                 return True
         return False
 
-    async def _end_own(self, question: allocator_pb2.ExplainRequest) -> bool:
-        """Release the oldest hold of a kind that is short, among those that wait for the caller."""
-        own = [hold for hold in self._rival_holds() if self._awaits_caller(hold)]
+    async def _suspend_own(self, question: allocator_pb2.ExplainRequest) -> bool:
+        """Suspend the oldest hold of a kind that is short, among those that wait for the caller."""
+        own = [hold for hold in self._rival_holds() if self._can_give_way(hold)]
         short = await self._short_kinds(question) if own else set()
         for hold in own:
             with hold.lock:
                 # Another thread may have used the result in the meantime.
-                if not (_kinds(hold.allocation) & short and self._awaits_caller(hold)):
-                    continue
-                # An unused result acquires again at its first use, which a `with` block relies on.
-                may_resume = hold.state is State.UNUSED or not self._is_own(hold)
-                allocation = hold.suspend() if may_resume else hold.end_early()
+                gives_way = _kinds(hold.allocation) & short and self._can_give_way(hold)
+                allocation = hold.suspend() if gives_way else None
             if allocation is not None:
                 await discard(allocation, CLEANUP_TIMEOUT_S)
                 return True
         return False
 
-    def _awaits_caller(self, hold: Hold) -> bool:
-        """Return whether a hold cannot end while the caller waits."""
-        if hold.is_working:
-            return self._is_callers_task(hold)
-        is_stalled = hold.idle_s >= STALL_S or not self._request.wait_ms
+    def _can_give_way(self, hold: Hold) -> bool:
+        """Return whether a hold waits for the caller, and can acquire again at its next use."""
         if self._is_own(hold):
-            return hold.state is not State.BARE_FUTURE or is_stalled or self._blocks_future(hold)
+            return hold.state is State.UNUSED
         # The reader of an idle iterator may have started the caller, and be waiting for it.
         allocation = hold.allocation
         return (
             allocation is not None
             and hold.state is State.BETWEEN_ITEMS
-            and (hold.has_resumed or is_stalled)
+            and (hold.has_resumed or self._is_stalled(hold))
             and enclosing_tokens().get(allocation.id) == allocation.fencing_token
         )
+
+    def _is_stopped_by_caller(self, hold: Hold) -> bool:
+        """Return whether a hold's work has begun, and cannot end while the caller waits."""
+        if hold.is_working:
+            return self._is_callers_task(hold)
+        if hold.state is State.UNUSED or not self._is_own(hold):
+            return False
+        is_bare = hold.state is State.BARE_FUTURE
+        return not is_bare or self._is_stalled(hold) or self._blocks_future(hold)
+
+    def _is_stalled(self, hold: Hold) -> bool:
+        return hold.idle_s >= STALL_S or not self._request.wait_ms
+
+    def _stopped_holds(self) -> list[Hold]:
+        return list(filter(self._is_stopped_by_caller, self._rival_holds()))
+
+    async def _release_dropped(self) -> bool:
+        """Release the results that only a reference cycle kept, and return whether there were any."""
+        before = [hold.allocation for hold in self._stopped_holds()]
+        gc.collect()
+        kept = {hold.allocation for hold in lazy_holds()}
+        dropped = [each for each in before if each is not None and each not in kept]
+        for allocation in dropped:
+            await discard(allocation, CLEANUP_TIMEOUT_S)
+        return bool(dropped)
+
+    async def _find_deadlock(
+        self, question: allocator_pb2.ExplainRequest, why: Refusal
+    ) -> Refusal | None:
+        """Return the refusal of a request that only its own caller could make room for."""
+        blocked = self._blocked_grants()
+        if self._stopped_holds() and await self._needs(
+            blocked + self._stopped_grants(), question, why
+        ):
+            if await self._release_dropped():
+                return None
+            return next(map(_unfinished, self._stopped_holds()), None)
+        return _DEADLOCK if await self._needs(blocked, question, why) else None
+
+    def _stopped_grants(self) -> list[Allocation]:
+        """Return the grants that this request, or one that waits for the same resources, has stopped."""
+        guards = filter(None, (each() for each in _WAITING.keyrefs()))
+        peers = [each for each in guards if each._request.resources == self._request.resources]
+        holds = self._rival_holds()
+        stopped = (
+            hold for hold in holds if any(each._is_stopped_by_caller(hold) for each in peers)
+        )
+        return list(filter(None, (hold.allocation for hold in stopped)))
 
     def _is_own(self, hold: Hold) -> bool:
         return self._caller.stalls(hold.owner) or self._is_callers_task(hold)
@@ -217,9 +291,11 @@ class SelfWaitGuard:
             blocked += [each for each in on_this_loop if each not in lazy]
         return [each for each in blocked if each and self._is_rival(each)]
 
-    async def _blocks_holders(self, question: allocator_pb2.ExplainRequest, why: Refusal) -> bool:
-        """Return whether the request needs allocations of the event loop that its caller blocks."""
-        trackers = [tracker for each in self._blocked_grants() for tracker in each._trackers]
+    async def _needs(
+        self, grants: list[Allocation], question: allocator_pb2.ExplainRequest, why: Refusal
+    ) -> bool:
+        """Return whether the request cannot start before one of these grants ends."""
+        trackers = [tracker for each in dict.fromkeys(grants) for tracker in each._trackers]
         held = [tracker.message for tracker in trackers if tracker.is_held]
         if not held or not (short := await self._short_kinds(question)):
             return False
@@ -269,6 +345,26 @@ class SelfWaitGuard:
             and set(allocation._client.endpoints) == set(self._session.client.endpoints)
             and not _kinds(allocation).isdisjoint(self._request.resources)
         )
+
+
+def _unfinished(hold: Hold) -> Refusal:
+    """Describe the deadlock with a result that has begun, and so keeps its grant."""
+    if hold.future is None:
+        result = "result"
+        remedy = "read that result into a list, or close it, before this call"
+    elif hold.is_working:
+        result = "task"
+        remedy = "make this call outside that task, or call the undecorated function"
+    else:
+        result = "future"
+        remedy = (
+            "complete or cancel that future before this call; if a worker completes it, create it "
+            "with the executor's submit, or call its set_running_or_notify_cancel()"
+        )
+    message = (
+        f"deadlock: the resources are held for the unfinished {result} that {hold.name} returned"
+    )
+    return Refusal("NO_CAPACITY", message, field="requires", remedy=remedy)
 
 
 def _grants_of_done_futures() -> list[Allocation]:

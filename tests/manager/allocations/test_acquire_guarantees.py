@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import anyio
 import pytest
 
-from raftalloc import AllocationLost, InvalidRequest, Rejected, ResourceRequest
+from raftalloc import AllocationLost, InvalidRequest, Rejected, ResourceRequest, current_allocation
 from raftalloc.client.handles import nesting
 from raftalloc.client.handles.cleanup import build_release_request
 from tests.manager.fleet import list_allocations, own_client, register_fleet, until_pending
@@ -163,7 +163,7 @@ class TestLoss:
     def test_preemption_cancels_the_block_and_raises(self, run, manager, embedded):
         async def scenario():
             async with embedded() as other:
-                held = await other.acquire(cpu=4, agent_id="a", cancel_on_loss=True)
+                held = await other.acquire(cpu=4, agent_id="a")
                 preempt(manager, grace=0.1)
                 with pytest.raises(AllocationLost) as raised:
                     async with held:
@@ -176,7 +176,7 @@ class TestLoss:
     @pytest.mark.slow
     def test_outside_cancellation_is_not_swallowed(self, run, manager, embedded):
         async def hold(other):
-            async with other.acquire(cpu=4, agent_id="a", cancel_on_loss=True) as held:
+            async with other.acquire(cpu=4, agent_id="a") as held:
                 manager.terminate(held.id, reason="test")
                 try:
                     await asyncio.Event().wait()
@@ -195,7 +195,7 @@ class TestLoss:
     def test_block_that_ends_on_notice_does_not_raise(self, run, manager, embedded):
         async def scenario():
             notices = asyncio.Queue()
-            options = {"cancel_on_loss": True, "on_notice": notices.put}
+            options = {"on_notice": notices.put}
             async with embedded() as other, other.acquire(cpu=4, agent_id="a", **options) as held:
                 preempt(manager, grace="1h")
                 assert await notices.get() is held
@@ -224,9 +224,44 @@ class TestLoss:
         assert (record.end_reason, record.preempted) == ("RELEASED", not is_spared)
 
     def test_blocking_block_raises_at_its_end(self, manager):
-        held = manager.acquire(cpu=4, agent_id="a", cancel_on_loss=True)
+        held = manager.acquire(cpu=4, agent_id="a")
         with pytest.raises(AllocationLost, match="TERMINATED"), held:
             manager.terminate(held.id, reason="test")
+
+    def test_blocking_call_logs_the_loss_and_raises_at_its_end(self, manager, caplog):
+        @manager.requires(cpu=4, agent_id="a")
+        def work():
+            manager.terminate(current_allocation().id, reason="test")
+            manager.run(until(lambda: "stop using allocation" in caplog.text))
+
+        with pytest.raises(AllocationLost) as raised:
+            work()
+        assert "cancel_on_loss=False" in raised.value.remedy
+
+    def test_loss_cancels_the_block_of_a_member(self, run, manager):
+        async def scenario():
+            held = await manager.asynchronous.acquire(cpu=1, count=2, agent_id="a")
+            async with held.members[1] as member:
+                manager.terminate(member.id, reason="test")
+                await asyncio.Event().wait()
+
+        with pytest.raises(AllocationLost, match="TERMINATED"):
+            run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
+
+    def test_block_goes_on_if_it_declines_cancellation(self, manager):
+        with manager.acquire(cpu=4, agent_id="a", cancel_on_loss=False) as held:
+            manager.terminate(held.id, reason="test")
+            assert held.wait_lost().code == "TERMINATED"
+
+    def test_own_release_is_no_loss(self, manager):
+        with manager.acquire(cpu=4, agent_id="a") as held:
+            held.release()
+        assert held.lost is None
+
+    def test_release_at_the_end_of_a_blocking_block_confirms_its_lease(self, manager):
+        with manager.acquire(cpu=4, agent_id="a") as held:
+            held._trackers[0]._warnings[held.id] = Rejected("LEASE_UNCONFIRMED", "no reply")
+        assert manager.allocations_of("a") == []
 
 
 class TestPlacement:
@@ -235,7 +270,7 @@ class TestPlacement:
         manager.register_node("here", {"cpu": 8}, attributes={"hostname": os.uname().nodename})
         manager.register_node("pooled", {"cpu": 8}, attributes={"pool": "batch"})
         manager.register_node("named", {"cpu": 8})
-        choices = {}, {"local": True}, {"pool": "batch"}, {"node_id": "named"}
+        choices = {"local": False}, {"local": True}, {"pool": "batch"}, {"node_id": "named"}
         nodes = [manager.acquire(cpu=1, agent_id="a", **each).node_id for each in choices]
         assert nodes == ["box", "here", "pooled", "named"]
         with pytest.raises(Rejected) as raised:

@@ -102,12 +102,13 @@ def test_future_of_the_callers_loop_keeps_its_grant(run, requires, start, gate, 
     run(scenario())
 
 
-def test_task_awaits_a_task_of_the_same_function(run, requires):
+def test_task_cannot_give_its_grant_to_a_task_that_it_awaits(run, requires):
     async def crawl(depth):
         return 1 + await start(depth - 1) if depth else 0
 
     start = requires(True)(lambda depth: asyncio.create_task(crawl(depth)))
-    assert run(crawl(3)) == 3
+    with pytest.raises(Rejected, match="unfinished task"):
+        run(crawl(3))
 
 
 @pytest.mark.parametrize(("calls", "warnings"), [(1, 0), (3, 1)])
@@ -157,10 +158,16 @@ def test_bare_future_keeps_its_grant_once_it_runs(requires):
 
 
 @pytest.mark.parametrize("kind", [Future, asyncio.Future])
-def test_bare_future_gives_way_under_two_decorators(run, manager, requires, kind):
+def test_bare_future_keeps_its_grant_under_two_decorators(run, manager, requires, kind):
     create = manager.requires(browser=1, agent_id=AGENT, wait=True)(requires(True)(lambda: kind()))
 
     async def scenario():
-        return [type(future) for future in (create(), create())]
+        first = create()
+        with pytest.raises(Rejected, match="unfinished future") as raised:
+            create()
+        assert "complete or cancel" in raised.value.remedy
+        assert manager.get_utilization_metrics().active_allocations == 2
+        first.cancel()
+        assert type(create()) is kind
 
-    assert run(scenario()) == [kind, kind]
+    run(scenario())

@@ -38,7 +38,7 @@ async def preempt(manager, held):
 @pytest.mark.parametrize("options", [{}, {"lease_ttl": 0}, {"count": 2}])
 def test_preemption_is_logged_once(logged, options):
     async def program(manager):
-        async with manager.acquire(cpu=1, agent_id=AGENT, **options) as held:
+        async with manager.acquire(cpu=1, agent_id=AGENT, cancel_on_loss=False, **options) as held:
             listed = await manager.allocations_of(AGENT, keep_alive=bool(held.expires_at))
             await preempt(manager, held)
             del listed
@@ -49,9 +49,9 @@ def test_preemption_is_logged_once(logged, options):
 
 def test_termination_is_logged_although_the_program_awaits_notices(logged):
     async def program(manager):
-        async with manager.acquire(cpu=1, agent_id=AGENT, on_notice=print) as held:
-            await manager.terminate(held.id, reason="test")
-            await until(lambda: held.lost)
+        held = await manager.acquire(cpu=1, agent_id=AGENT, on_notice=print)
+        await manager.terminate(held.id, reason="test")
+        await until(lambda: held.lost)
 
     (message,) = logged(program)
     assert "TERMINATED" in message
@@ -111,10 +111,9 @@ async def receives_notice(manager):
 
 
 async def cancels_on_loss(manager):
-    held = await manager.acquire(cpu=1, agent_id=AGENT, cancel_on_loss=True)
-    await preempt(manager, held)
-    with pytest.raises(AllocationLost):
-        async with held:
+    with pytest.raises(AllocationLost):  # noqa: PT012
+        async with manager.acquire(cpu=1, agent_id=AGENT) as held:
+            await manager.terminate(held.id, reason="test")
             await asyncio.Event().wait()
 
 
@@ -125,8 +124,9 @@ async def releases_through_another_handle(manager):
 
 
 async def releases_through_another_handle_in_its_block(manager):
-    async with manager.acquire(cpu=1, agent_id=AGENT, count=2):
+    async with manager.acquire(cpu=1, agent_id=AGENT, count=2) as held:
         await (await manager.allocations_of(AGENT))[0].release()
+        await until(lambda: held.lost)
 
 
 async def releases_a_handle_of_another_loop(manager):

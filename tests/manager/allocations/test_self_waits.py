@@ -1,7 +1,8 @@
 """A decorated function neither runs without its grant nor waits for its own caller."""
 
 import asyncio
-import re
+import gc
+import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 
@@ -39,36 +40,87 @@ def rows(number):
     return (each for each in [number, number + 10])
 
 
-class TestProgramsThatHeldOnlyForTheCall:
-    """These ran on 0.4.0."""
-
+class TestUnfinishedResults:
     @pytest.fixture(params=[True, 0])
     def requires(self, request, manager):
         return manager.requires(browser=1, agent_id=AGENT, wait=request.param)
 
-    def test_two_results_are_read_together(self, requires):
-        read = requires(rows)
+    @pytest.fixture
+    def steps(self):
+        """The number of grants during each step of `read`."""
+        return []
+
+    @pytest.fixture
+    def read(self, manager, requires, steps):
+        return requires(lambda n: (steps.append(len(holders(manager))) or each for each in rows(n)))
+
+    def test_zip_of_two_results_names_the_remedy(self, read, steps):
+        with pytest.raises(Rejected) as raised:
+            list(zip(read(1), read(2), strict=True))
+        assert "into a list" in raised.value.remedy
+        assert steps == [1]
+        assert list(zip(list(read(1)), read(2), strict=True)) == [(1, 2), (11, 12)]
+
+    def test_outer_loop_keeps_its_grant(self, read, steps):
+        outer = read(1)
+        next(outer)
+        with pytest.raises(Rejected, match="unfinished result"):
+            read(2)
+        assert list(outer) == [11]
+        assert steps == [1, 1]
+
+    def test_async_stream_keeps_its_grant(self, run, requires):
+        async def chunks():
+            yield 1
+            yield 2
+
+        @requires
+        async def stream():
+            return chunks()
+
+        async def scenario():
+            async for _ in await stream():
+                await stream()
+
+        with pytest.raises(Rejected, match="unfinished result"):
+            run(scenario())
+
+    def test_results_are_read_in_turn(self, read, steps):
+        assert list(map(list, [read(1), read(2)])) == [[1, 11], [2, 12]]
+        assert steps == [1] * 4
+
+    def test_result_that_is_dropped_in_a_cycle_gives_way(self, read):
+        gc.disable()
+        try:
+            cycle = [read(1)]
+            cycle.append(cycle)
+            next(cycle[0])
+            del cycle
+            assert list(read(2)) == [2, 12]
+        finally:
+            gc.enable()
+
+    def test_zip_runs_if_both_fit(self, manager, read):
+        manager.register_node("n", {"browser": 2})
         assert list(zip(read(1), read(2), strict=True)) == [(1, 2), (11, 12)]
 
-    def test_loop_reads_only_the_first_match(self, requires):
-        find = requires(re.finditer)
-        for text in ("1 2", "3 4", "5 6"):
-            matches = find(r"\d", text)
-            assert next(matches)[0] == text[0]
-
-    def test_plain_request_follows_an_unfinished_result(self, manager, requires):
-        result = requires(rows)(1)
+    def test_plain_request_does_not_take_the_grant_of_a_result(self, manager, read):
+        result = read(1)
         manager.acquire(browser=1, agent_id=AGENT, wait=True).release()
         assert next(result) == 1
-        assert manager.allocate_resources(ResourceRequest(agent_id=AGENT, resources={"browser": 1}))
+        refused = manager.allocate_resources(
+            ResourceRequest(agent_id=AGENT, resources={"browser": 1})
+        )
+        assert "into a list" in refused.refusal.remedy
 
-    def test_returned_task_calls_a_decorated_function(self, run, requires):
+    def test_returned_task_keeps_its_grant(self, run, requires):
         start = requires(lambda: asyncio.create_task(requires(asyncio.sleep)(0, "ran")))
 
         async def scenario():
             return await start()
 
-        assert run(scenario()) == "ran"
+        with pytest.raises(Rejected, match="unfinished task"):
+            run(scenario())
 
     @pytest.mark.usefixtures("short_stalls")
     def test_loop_hands_each_item_to_a_task_or_thread(self, run, manager, requires):
@@ -135,9 +187,13 @@ class TestProgramsThatHeldOnlyForTheCall:
         assert steps == ["start", "end"] * 2
 
     @pytest.mark.usefixtures("short_stalls")
-    def test_caller_completes_its_own_futures(self, requires):
-        futures = [requires(lambda: Future())() for _ in range(2)]
-        assert all(future.cancel() for future in futures)
+    def test_bare_future_keeps_its_grant(self, requires):
+        create = requires(lambda: Future())
+        first = create()
+        with pytest.raises(Rejected, match="unfinished future"):
+            create()
+        first.cancel()
+        assert create().cancel()
 
     @pytest.mark.usefixtures("short_stalls")
     def test_results_are_gathered_before_they_are_read(self, run, waiting):
@@ -157,12 +213,38 @@ class TestProgramsThatHeldOnlyForTheCall:
         assert list(map(list, results)) == [[1, 11], [2, 12]]
 
 
-def test_hold_that_ends_early_warns(waiting, caplog):
-    read = waiting(lambda: rows(1))
-    next(first := read())
-    read()
-    assert next(first) == 11
-    assert "continues without them" in caplog.text
+def test_second_iterator_waits_for_another_holder(manager, waiting):
+    manager.register_node("n", {"browser": 2})
+    other = manager.acquire(browser=1, agent_id="other")
+
+    def release_later():
+        manager.run(until_pending(manager.asynchronous, AGENT))
+        manager.run(asyncio.sleep(0.3))
+        other.release()
+
+    next(first := waiting(rows)(1))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(release_later)
+        assert list(waiting(rows)(2)) == [2, 12]
+    assert list(first) == [11]
+
+
+def test_nested_loops_of_two_threads_do_not_wait_for_each_other(manager, waiting):
+    manager.register_node("n", {"browser": 2})
+    both_reading = threading.Barrier(2)
+
+    def nested(_):
+        next(outer := waiting(rows)(1))
+        both_reading.wait()
+        try:
+            return list(waiting(rows)(2))
+        except Rejected as error:
+            return error.field
+        finally:
+            outer.close()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert "requires" in list(pool.map(nested, range(2)))
 
 
 def test_context_manager_that_gave_way_holds_for_its_block(manager, waiting):
@@ -281,7 +363,7 @@ def test_streams_are_open_one_at_a_time(run, waiting):
 
 
 def test_loss_cancels_the_returned_task_and_not_the_caller(run, manager):
-    @manager.requires(browser=1, agent_id=AGENT, cancel_on_loss=True)
+    @manager.requires(browser=1, agent_id=AGENT)
     async def start():
         return asyncio.create_task(asyncio.Event().wait())
 
@@ -296,7 +378,7 @@ def test_loss_cancels_the_returned_task_and_not_the_caller(run, manager):
 
 
 def test_loss_cancels_the_block_of_a_returned_context_manager(run, manager):
-    requires = manager.requires(browser=1, agent_id=AGENT, cancel_on_loss=True)
+    requires = manager.requires(browser=1, agent_id=AGENT)
 
     async def scenario():
         async with requires(lambda: nullcontext())():

@@ -14,6 +14,7 @@ from raftalloc.server.convert.placement import parse_default_policy
 from raftalloc.server.leadership import Leadership
 from raftalloc.server.retries import RetryDetector
 from raftalloc.server.rpc import build_rpc_table
+from raftalloc.server.servicers.access import AccessServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.historical import HistoricalReads
@@ -136,6 +137,12 @@ def _build_servicers(process: ReplicaProcess, leadership: Leadership) -> Mapping
     )
     return defaultdict(
         _Absent,
+        Access=AccessServicer(
+            engine=engine,
+            writer=process.writer,
+            policy=AccessPolicy(Roles()),
+            clock=process.cluster_clock,
+        ),
         Admin=_Admin(process, leadership),
         Allocator=allocator,
         Events=EventsServicer(

@@ -125,11 +125,14 @@ class Program:
             "resources": {"db_connections": 1},
         }
         call = self._open_call(Step("acquire", options), is_in_batch=False)
+        call.cancels_on_loss = True
         with suppress(Rejected, *_OUTAGE), self._ending_on_error([call]):
             async with self._manager.acquire(ResourceRequest(**call.options)) as handle:
                 self._enter(call, handle)
-                await asyncio.sleep(4 * self._lease_seconds)
-                self._end(call)
+                try:
+                    await asyncio.sleep(4 * self._lease_seconds)
+                finally:
+                    self._end(call)
 
     async def resume(self, agent_id: str) -> None:
         """Take over the grants of a dead agent, as after its restart."""
@@ -210,8 +213,11 @@ class Program:
     async def _acquire(self, calls: list[Call]) -> list[Allocation]:
         (call,) = calls
         options = dict(call.options)
-        if self._rng.happens(0.3):
-            options["cancel_on_loss"] = call.cancels_on_loss = True
+        call.cancels_on_loss = not self._rng.happens(0.4)
+        if (
+            not call.cancels_on_loss
+        ):  # The oracles must also see a holder that goes on after a loss.
+            options["cancel_on_loss"] = False
         if self._rng.happens(0.4):
             call.notices = 0
             options["on_notice"] = lambda _: setattr(call, "notices", (call.notices or 0) + 1)
