@@ -39,6 +39,7 @@ class Job:
             succeeds clears it, except after SIGTERM.
         has_unhandled_sigint: Whether SIGINT ended the command, or came after its exit.
         was_sent_sigint: Whether the job got SIGINT from its caller or the terminal.
+        was_sent_sigterm: Whether the job got SIGTERM from its caller or from `terminate`.
         has_timed_out: Whether the reaper killed the command because of `set_timeout`.
         exited_cpu_s: The CPU time of the processes that the reaper has waited for.
     """
@@ -51,7 +52,7 @@ class Job:
         self.is_interrupted = self.has_timed_out = False
         self.has_unhandled_sigint = self.was_sent_sigint = False
         self.exited_cpu_s = 0.0
-        self._is_stopping = self._was_killed = False
+        self.was_sent_sigterm = self._was_killed = False
         self._spared = SparedWorkers()
         self._pid = 0
         self._start_error = errno.ECHILD
@@ -109,7 +110,7 @@ class Job:
 
     def terminate(self) -> None:
         """Send SIGTERM only once, because many programs skip their cleanup on a second one."""
-        if not self._is_stopping:
+        if not self.was_sent_sigterm:
             self._send_sigterm()
 
     def set_timeout(self, seconds: float) -> None:
@@ -194,7 +195,7 @@ class Job:
                     self._exit_status = number
 
     def _record_signal(self, signum: int) -> None:
-        self._is_stopping |= signum == signal.SIGTERM
+        self.was_sent_sigterm |= signum == signal.SIGTERM
         self.is_interrupted |= signum in EXIT_SIGNALS
         self.was_sent_sigint |= signum == signal.SIGINT
         self.has_unhandled_sigint |= signum == signal.SIGINT and self.exit_code is not None
@@ -203,9 +204,11 @@ class Job:
         self._record_signal(self._terminal.flush_keys())  # The command may have handled this key.
         code = os.waitstatus_to_exitcode(status)
         self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-        self._was_killed = code < 0 or self._is_stopping  # A launcher may exit with a code instead.
+        self._was_killed = (
+            code < 0 or self.was_sent_sigterm
+        )  # A launcher may exit with a code instead.
         self.has_unhandled_sigint = code == -signal.SIGINT
-        self.is_interrupted &= self._is_stopping or code != 0
+        self.is_interrupted &= self.was_sent_sigterm or code != 0
 
     def _on_stop(self, signum: int) -> None:
         """Give the command the terminal, or else stop with it so that the shell regains control."""

@@ -11,17 +11,16 @@ from typing import TYPE_CHECKING, Final
 import typer
 
 from raftalloc.agent import host
+from raftalloc.cli.job.grant_end import KILL_DELAY_S, End, GrantEnds
 from raftalloc.client.handles.tracking import LEASE_UNCONFIRMED
 from raftalloc.client.rpc.timers import loop_time
-from raftalloc.errors import RaftallocError, Rejected
+from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
     from raftalloc.cli.job.process import Job
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
 
-KILL_DELAY_S: Final = 1.0
-"""The least time from SIGTERM to SIGKILL when an allocation ends without notice."""
 LEFTOVER_GRACE_S: Final = 10.0
 """How long processes may outlive the command that started them, and then how long they may outlive SIGTERM."""
 _LEFTOVER_NOTICE_S: Final = 2.0
@@ -31,11 +30,10 @@ _MOVE_POLL_S: Final = 0.5
 
 
 class Supervisor:
-    """Create it at the grant, from which it counts the lease and the duration on the local clock.
+    """Create it at the grant.
 
     Attributes:
-        stopped_because: Why the command was stopped before it exited, or "".
-        was_preempted: Whether that was anything but the end of its own duration.
+        stopped_by: The end for which the job was stopped, or None if it ended otherwise.
     """
 
     def __init__(
@@ -51,58 +49,82 @@ class Supervisor:
         self._allocation = allocation
         allocation._logs_loss = False  # The supervisor reports it.
         self._lease_s = lease_s
-        self._notice_s = notice_s
         self._survives_outage = survives_outage
         self._is_in_outage = False
         self._original_id = allocation.id
-        self._granted_at = allocation.granted_at
-        self._started = self._renewed = loop_time()
-        self._expires_at = allocation.expires_at
-        self.stopped_because = ""
-        self.was_preempted = False
+        self._ends = GrantEnds(
+            allocation, lease_s=lease_s, notice_s=notice_s, survives_outage=survives_outage
+        )
+        self._has_moved_away = False
+        self.stopped_by: End | None = None
 
     async def run(self, job: Job) -> None:
         """Return when no process of the job is left."""
-        allocation = self._allocation
-        moved = asyncio.create_task(self._wait_moved_away())
-        has_notice = has_explained_wait = False
-        kill_at = exited_at = math.inf
+        watchers = (
+            asyncio.create_task(self._wait_moved_away()),
+            asyncio.create_task(self._ends.watch_for_extension()),
+        )
         try:
-            while job.poll():
-                job.set_timeout(self.seconds_covered())
-                self._report_outage()
-                notice = self._describe_preemption() or self._describe_end()
-                if notice and not has_notice:
-                    has_helpers = kill_at == math.inf and bool(job.process_ids())
-                    has_notice, kill_at = True, loop_time() + KILL_DELAY_S
-                    if job.exit_code is None or has_helpers:
-                        self.stopped_because = notice
-                        self.was_preempted = bool(self._describe_preemption())
-                    job.terminate()
-                    notify(f"{notice}; stopping the command")
-                    self._advise_on_outage()
-                elif job.exit_code is not None and kill_at == math.inf:
-                    exited_at = min(exited_at, loop_time())
-                    if job.is_interrupted or loop_time() >= exited_at + LEFTOVER_GRACE_S:
-                        kill_at = loop_time() + LEFTOVER_GRACE_S
-                        _stop_leftovers(job)
-                    elif loop_time() >= exited_at + _LEFTOVER_NOTICE_S and not has_explained_wait:
-                        has_explained_wait = True
-                        _explain_wait(job)
-                has_ended = self._loss or (moved.done() and allocation.id != self._original_id)
-                is_leftover = job.exit_code is not None and not notice
-                if loop_time() >= kill_at and (has_ended or is_leftover):
-                    job.send(signal.SIGKILL)
-                await asyncio.sleep(_POLL_S)
+            await self._supervise(job)
         finally:
-            moved.cancel()
-            await asyncio.gather(moved, return_exceptions=True)
-        if job.has_timed_out and not self.stopped_because:
-            self.stopped_because = (
-                f"allocation {self._original_id} expired while raftalloc was suspended"
+            for watcher in watchers:
+                watcher.cancel()
+            await asyncio.gather(*watchers, return_exceptions=True)
+        if job.has_timed_out and not self.stopped_by:
+            end = self._ends.earliest()
+            self.stopped_by = end if loop_time() >= end.kill_at else End()
+            notify(
+                f"allocation {self._original_id} expired while raftalloc was suspended; "
+                "the command was killed"
             )
-            self.was_preempted = self._seconds_left() > 0
-            notify(f"{self.stopped_because}; the command was killed")
+
+    def seconds_covered(self) -> float:
+        """Return how long the job may go on if this process is suspended now."""
+        seconds = self._ends.earliest().kill_at - loop_time()
+        if self._survives_outage and self._lease_s:
+            seconds = min(seconds, self._lease_s)
+        return max(0.0, seconds)
+
+    async def _supervise(self, job: Job) -> None:
+        cause: End | None = None
+        has_explained_wait = False
+        kill_from = exited_at = math.inf
+        while job.poll():
+            job.set_timeout(self.seconds_covered())
+            self._report_outage()
+            now = loop_time()
+            end = self._find_due_end()
+            if end and not cause:
+                cause, kill_from = end, now + KILL_DELAY_S
+                self._stop(job, end)
+            elif job.exit_code is not None and kill_from == math.inf:
+                exited_at = min(exited_at, now)
+                if job.is_interrupted or now >= exited_at + LEFTOVER_GRACE_S:
+                    kill_from = now + LEFTOVER_GRACE_S
+                    _stop_leftovers(job)
+                elif now >= exited_at + _LEFTOVER_NOTICE_S and not has_explained_wait:
+                    has_explained_wait = True
+                    _explain_wait(job)
+            is_leftover = job.exit_code is not None and not end
+            is_unwanted = is_leftover or self._loss or self._has_moved_away
+            if now >= self._ends.earliest().kill_at or (is_unwanted and now >= kill_from):
+                if job.exit_code is None:
+                    self.stopped_by = cause
+                job.send(signal.SIGKILL)
+            await asyncio.sleep(_POLL_S)
+        if job.has_timed_out:
+            self.stopped_by = cause
+
+    def _stop(self, job: Job, end: End) -> None:
+        is_running = job.exit_code is None or bool(job.process_ids())
+        # A job that its caller has told to stop keeps its exit code, unless it has to be killed.
+        if is_running and not job.was_sent_sigterm:
+            self.stopped_by = end
+        job.terminate()
+        notify(f"{end.reason}; stopping the command")
+        if end.is_outage:
+            minutes = max(5, math.ceil(2 * self._lease_s / 60))
+            notify(f"to outlast a longer outage, use a longer lease, such as --lease {minutes}m")
 
     @property
     def _is_riding_out(self) -> bool:
@@ -112,71 +134,39 @@ class Supervisor:
 
     @property
     def _loss(self) -> RaftallocError | None:
-        """The end of the allocation. A known end needs no confirmation, even during an outage."""
-        lost = self._allocation.lost
-        is_unconfirmed = getattr(lost, "code", "") == LEASE_UNCONFIRMED
-        # An end that a reservation imposes counts as a preemption, so it keeps the loss.
-        awaits_end = self._is_riding_out or (is_unconfirmed and not self._allocation.end_imposed)
-        if awaits_end and self._seconds_left() <= 0:
-            return Rejected("DURATION_ENDED", f"allocation {self._original_id} has reached its end")
-        return None if self._is_riding_out else lost
-
-    def _advise_on_outage(self) -> None:
-        if getattr(self._loss, "code", "") == LEASE_UNCONFIRMED:
-            minutes = max(5, math.ceil(2 * self._lease_s / 60))
-            notify(f"to outlast a longer outage, use a longer lease, such as --lease {minutes}m")
+        return None if self._is_riding_out else self._allocation.lost
 
     def _report_outage(self) -> None:
-        if self._is_riding_out and not (self._is_in_outage or self._loss):
+        if self._is_riding_out and not (self._is_in_outage or self._find_due_end()):
             notify("the command continues until the cluster confirms the end of its allocation")
         elif self._is_in_outage and not self._allocation.lost:
             notify("the lease has been renewed")
         self._is_in_outage = self._is_riding_out
 
-    def _seconds_left(self) -> float:
-        """Return the time until the allocation's known end, which an extension or a reservation can move."""
-        if self._is_riding_out and self._allocation.end_imposed and not self._allocation.preempt_at:
-            return math.inf  # Such an end needs a notice first, and may be lifted.
-        ends_at = self._allocation.ends_at
-        if ends_at is None or self._granted_at is None:
-            return math.inf
-        return (ends_at - self._granted_at).total_seconds() - (loop_time() - self._started)
-
-    def seconds_covered(self) -> float:
-        """Return how long the job may go on if this process is suspended now."""
-        if self._allocation.expires_at != self._expires_at:
-            self._expires_at, self._renewed = self._allocation.expires_at, loop_time()
-        renewed = loop_time() if self._survives_outage else self._renewed
-        lease_left_s = renewed + (self._lease_s or math.inf) - loop_time()
-        return max(KILL_DELAY_S, min(lease_left_s, self._seconds_left()))
-
-    def _describe_preemption(self) -> str:
-        """Return why the cluster takes the resources away early, or an empty string."""
+    def _find_due_end(self) -> End | None:
+        """Return the end for which the job must stop now. A known one needs no confirmation."""
         allocation = self._allocation
         name = f"allocation {self._original_id}"
-        if lost := self._loss:
-            return "" if getattr(lost, "code", "") == "DURATION_ENDED" else str(lost)
+        code = getattr(self._loss, "code", "")
+        if self._loss and code != LEASE_UNCONFIRMED:
+            return End(str(self._loss), is_early=code != "DURATION_ENDED")
         if allocation.id != self._original_id:
-            return f"{name} is being migrated off this machine"
+            return End(f"{name} is being migrated off this machine")
         if allocation.preempt_at:
-            return f"{name} will be preempted at {allocation.preempt_at:%H:%M:%S} UTC"
-        return ""
-
-    def _describe_end(self) -> str:
-        allocation = self._allocation
-        if lost := self._loss:
-            return str(lost)
-        # An imposed end may yet be lifted. If it is not, a preemption notice stops the command.
-        if self._notice_s and self._seconds_left() <= self._notice_s and not allocation.end_imposed:
-            return f"allocation {allocation.id} ends at {allocation.ends_at:%H:%M:%S} UTC"
-        return ""
+            return End(f"{name} will be preempted at {allocation.preempt_at:%H:%M:%S} UTC")
+        for end in self._ends.earliest(), self._ends.of_duration():
+            if loop_time() >= end.terminate_at:
+                return end
+        return End(str(self._loss), is_outage=True) if self._loss else None
 
     async def _wait_moved_away(self) -> None:
         """Return when a migration has ended the original. Waiting also speeds up other notices."""
         move = await self._allocation.wait_moved()
+        self._ends.move_deadline = move.deadline
         while True:
             with suppress(RaftallocError):
                 if await self._client.allocator.get_many([move.old_id]) == [None]:
+                    self._has_moved_away = self._allocation.id != self._original_id
                     return
             await asyncio.sleep(_MOVE_POLL_S)
 

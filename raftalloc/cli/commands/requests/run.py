@@ -57,6 +57,8 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
 
+PREEMPTED: Final = os.EX_TEMPFAIL
+DURATION_ENDED: Final = 124  # As for timeout(1).
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 _WAIT_NOTICE_S: Final = 1.0
@@ -113,14 +115,14 @@ class JobOptions:
         ),
     ] = None
     preempted_exit_code: Annotated[
-        int | None,
+        int,
         typer.Option(
             min=0,
             max=255,
             metavar="CODE",
             help="Exit with this code if the job is preempted or otherwise loses its resources early.",
         ),
-    ] = None
+    ] = PREEMPTED
     hostname: Annotated[
         str,
         typer.Option(help="Host name of this machine's node, if it differs, as in a container."),
@@ -144,13 +146,15 @@ def run(
 
     Sets CUDA_VISIBLE_DEVICES, RAFTALLOC_GRANTED_CPU and so on, and thread counts
     such as OMP_NUM_THREADS. Renews the lease (default 30s) and forwards signals.
-    The command and its descendants get SIGTERM on preemption, and SIGKILL once
-    the allocation has ended. The workers of a PyTorch DataLoader and of Celery
-    get SIGTERM only when their program has exited. The job's use is reported for
-    `raftalloc analyze efficiency`, and overuse gives a warning.
+    The command and its descendants get SIGTERM on preemption or near the end of
+    --duration, and SIGKILL just before the allocation ends. The workers of a
+    PyTorch DataLoader and of Celery get SIGTERM only when their program has
+    exited. The job's use is reported for `raftalloc analyze efficiency`, and
+    overuse gives a warning.
 
-    Exits with the command's exit code, 128+N if signal N ended it, 126 if it
-    cannot be run, and 127 if it is not found.
+    Exits with 75 if the job was preempted or lost its resources, and with 124 if
+    its duration stopped it. Otherwise exits with the command's exit code, 128+N if
+    signal N ended it, 126 if it cannot be run, and 127 if it is not found.
 
     Examples:
       # Wait up to 10 minutes for two cores and 4 GB of memory
@@ -278,16 +282,13 @@ class _Runner:
         await meter.finish()
         assert job.exit_code is not None
         self._ends_by_sigint = job.has_unhandled_sigint
-        if supervisor.was_preempted and self._options.preempted_exit_code is not None:
-            # Python also ends by SIGINT if its SIGTERM handler raises KeyboardInterrupt.
-            self._ends_by_sigint &= job.was_sent_sigint
-            return self._options.preempted_exit_code
-        if supervisor.stopped_because and job.exit_code == 0:
-            cause = (
-                "preempted (see --preempted-exit-code)" if supervisor.was_preempted else "stopped"
-            )
-            notify(f"warning: the command exited with 0 but was {cause}; its work may be partial")
-        return job.exit_code
+        if supervisor.stopped_by is None:
+            return job.exit_code
+        # Python also ends by SIGINT if its SIGTERM handler raises KeyboardInterrupt.
+        self._ends_by_sigint &= job.was_sent_sigint
+        return (
+            self._options.preempted_exit_code if supervisor.stopped_by.is_early else DURATION_ENDED
+        )
 
     async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
         """Return the allocation, its GPUs and the variables that name its suppliers."""

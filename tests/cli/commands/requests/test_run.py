@@ -23,6 +23,7 @@ RUN = [sys.executable, "-m", "raftalloc.cli.main", "run"]
 IGNORES_SIGTERM = (
     "trap 'echo TERM' TERM; echo $RAFTALLOC_ALLOCATION_ID; while :; do sleep 0.1; done"
 )
+SAVES = "trap 'echo saved; exit 0' TERM; echo $RAFTALLOC_ALLOCATION_ID; sleep 600 & wait"
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +156,7 @@ class TestProcess:
         assert any("has been renewed" in line for line in surviving.stderr)
         assert surviving.poll() is None
         manager.terminate(allocation_id, reason="test")
-        assert surviving.wait() == 128 + signal.SIGTERM
+        assert (surviving.wait(), stopped.wait(), limited.wait()) == (75, 75, 124)
         asyncio.run(until(lambda: not manager.allocations_of("other", keep_alive=False)))
 
     @pytest.mark.heavy
@@ -201,7 +202,7 @@ class TestProcess:
         process.stdout.readline()
         with manager.acquire(cpu=4, agent_id="urgent", priority="high", wait=WAIT_TIMEOUT_S):
             assert process.stdout.read() == "TERM\n"
-        assert process.wait() == 128 + signal.SIGKILL
+        assert process.wait() == 75
 
     def test_signal_while_waiting_withdraws(self, start, manager):
         with manager.acquire(cpu=4, agent_id="holder"):
@@ -253,25 +254,66 @@ class TestProcess:
         assert process.wait() == signal.SIGINT
         assert "next" not in process.stdout.read()
 
-    @pytest.mark.parametrize(("option", "code"), [("", 0), ("--preempted-exit-code 75", 75)])
+    @pytest.mark.parametrize(("option", "code"), [("", 75), ("--preempted-exit-code 0", 0)])
     def test_descendants_end_before_the_release(self, start, manager, option, code):
         manager.set_queue(grace="1h")
         child = "sh -c 'echo $$; exec sleep 600'"
         script = f"trap 'exit 0' TERM; (setsid {child} &); timeout 1h {child} & wait"
-        process = start(f"cpu=4 -p low {option}", script, stderr=subprocess.PIPE)
+        process = start(f"cpu=4 -p low {option}", script)
         children = [psutil.Process(int(process.stdout.readline())) for _ in range(2)]
         with manager.acquire(cpu=4, agent_id="urgent", priority="high", wait="2h"):
             assert not any(each.is_running() for each in children)
         manager.set_queue(grace=1)
         assert process.wait() == code
-        assert ("its work may be partial" in process.stderr.read()) == (code == 0)
         record = manager.get_allocation_history(agent_id="cli")[0]
         assert (record.end_reason, record.preempted) == ("RELEASED", True)
 
     def test_notice_precedes_the_end_of_the_duration(self, start, manager):
-        options = "cpu=1 --duration 1h --notice 3599s --preempted-exit-code 75"
-        assert start(options, "sleep 600").wait() == 128 + signal.SIGTERM
+        options = "cpu=1 --duration 1h --notice 3599s --preempted-exit-code 9"
+        assert start(options, "sleep 600").wait() == 124
         assert manager.get_allocation_history(agent_id="cli")[0].end_reason == "RELEASED"
+
+    @pytest.mark.parametrize("lease", ["30s", "0"])
+    def test_job_that_handles_the_end_of_its_duration_exits_with_124(self, start, lease):
+        process = start(f"cpu=1 --duration 3s --lease {lease}", SAVES)
+        assert (process.stdout.readlines()[1:], process.wait()) == (["saved\n"], 124)
+
+    def test_terminated_job_that_exits_with_0_gives_75(self, start, manager):
+        process = start("cpu=1", SAVES)
+        manager.terminate(int(process.stdout.readline()), reason="test")
+        assert (process.stdout.read(), process.wait()) == ("saved\n", 75)
+
+    @pytest.mark.parametrize(("options", "code"), [("--duration 4s", 124), ("-p low", 75)])
+    def test_job_that_ignores_sigterm_is_gone_before_its_successor(
+        self, start, manager, options, code
+    ):
+        script = "trap 'echo TERM' TERM; while :; do date +%s.%N; sleep 0.02; done"
+        process = start(f"cpu=4 {options}", script)
+        process.stdout.readline()
+        priority = "high" if code == 75 else "medium"
+        with manager.acquire(cpu=4, agent_id="next", priority=priority, wait="1m") as successor:
+            lines = process.stdout.read().split()
+        lines.remove("TERM")
+        assert float(lines[-1]) < successor.granted_at.timestamp()
+        assert process.wait() == code
+
+    def test_short_job_fits_a_short_duration(self, start):
+        assert start("cpu=1 --duration 1s", "sleep 0.1; exit 3").wait() == 3
+
+    @pytest.mark.parametrize("options", ["--lease 1h", "--lease 0", "--lease 1h --notice 2s"])
+    def test_extension_between_renewals_spares_the_job(self, start, cluster, raftalloc, options):
+        process = start(f"cpu=1 --duration 6s {options}", "echo $RAFTALLOC_ALLOCATION_ID; sleep 7")
+        words = "allocation", "renew", process.stdout.readline().strip(), "--extend", "1h"
+        with contextlib.chdir(cluster.directory.parent):
+            assert raftalloc(*words, "-e", cluster.endpoints[0]).exit_code == 0
+        assert process.wait() == 0
+
+    def test_job_that_its_caller_stops_keeps_its_code(self, start):
+        script = "trap 'sleep 4; exit 3' TERM; echo; sleep 600 & wait"
+        process = start("cpu=1 --duration 1h --notice 3597s", script)
+        process.stdout.readline()
+        process.terminate()
+        assert process.wait() == 3
 
     def test_notice_longer_than_the_default_duration_starts_nothing(self, start, manager):
         manager.set_quota("brief", {}, default_duration="5m")
@@ -285,7 +327,7 @@ class TestProcess:
         process.send_signal(signal.SIGSTOP)
         asyncio.run(until(lambda: not psutil.pid_exists(pid)))
         process.send_signal(signal.SIGCONT)
-        assert process.wait() > 128
+        assert process.wait() == 75
 
     def test_script_without_an_interpreter_line_gets_its_size(self, cluster, manager, tmp_path):
         script = tmp_path / "job"

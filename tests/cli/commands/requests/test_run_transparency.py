@@ -66,7 +66,7 @@ MAKE = "make -sj2"
 XARGS = "echo 1 2 | xargs -n1 -P2 $RUN sh step"
 PROMPT = "ready>"
 SAVING = "python saving_programs.py"
-RESUMABLE = "raftalloc run cpu=1 --preempted-exit-code 75 --"
+RESUMABLE = "raftalloc run cpu=1 --"
 CELERY_WORKER = "-A celery_tasks worker --concurrency 1"
 # Without `run`, these get SIGTERM as from `kill`.
 PROGRAMS = {
