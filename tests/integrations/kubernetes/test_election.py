@@ -57,7 +57,7 @@ class Instances:
         self.kubeconfig, self.log = kubeconfig, []
 
     @asynccontextmanager
-    async def run(self, name, lease_name=LEASE, kubeconfig=None):
+    async def run(self, name, lease_name=LEASE, kubeconfig=None, *, is_refused=False):
         async def act():
             self.log.append(f"{name} starts")
             try:
@@ -69,7 +69,10 @@ class Instances:
             election = lease.Election(api, lease_name)
             task = asyncio.create_task(election.run(act))
             try:
-                await until(lambda: f"{name} starts" in self.log or not election.problem)
+                if is_refused:
+                    await until(lambda: "cannot use" in election.problem)
+                else:
+                    await until(lambda: f"{name} starts" in self.log or not election.problem)
                 yield election
             finally:
                 assert not task.done(), task.exception()
@@ -175,15 +178,64 @@ def test_controllers_of_different_clusters_both_act(instances):
     asyncio.run(scenario())
 
 
-def test_instance_whose_role_lacks_leases_acts_without_one(instances, plane, namespace):
-    kubeconfig = plane.service_account_kubeconfig(namespace, "default")
+def test_instances_whose_role_lacks_leases_wait_for_it_and_then_elect_one(
+    instances, plane, namespace
+):
+    options = {"kubeconfig": plane.service_account_kubeconfig(namespace, "default")}
+
+    def allow_leases():
+        create = "kubectl", "-n", namespace, "create"
+        resource = "--resource=leases.coordination.k8s.io"
+        plane.run(*create, "role", "leases", "--verb=get,create,update", resource)
+        account = f"--serviceaccount={namespace}:default"
+        plane.run(*create, "rolebinding", "leases", "--role=leases", account)
 
     async def scenario():
-        async with instances.run("a", kubeconfig=kubeconfig) as election:
-            assert election.may_act()
+        async with (
+            instances.run("a", is_refused=True, **options) as first,
+            instances.run("b", is_refused=True, **options) as second,
+        ):
+            assert "allow get, create and update on leases.coordination.k8s.io" in first.problem
+            assert (instances.log, first.may_act(), second.may_act()) == ([], False, False)
+            await asyncio.to_thread(allow_leases)
+            await until(lambda: instances.log and not (first.problem and second.problem))
+            assert len(instances.log) == 1
+            assert first.may_act() != second.may_act()
 
     asyncio.run(scenario())
-    assert instances.log == ["a starts", "a stops"]
+
+
+def test_instance_whose_namespace_is_missing_names_it(instances, plane):
+    kubeconfig = plane.write_kubeconfig("missing", plane.token, namespace="missing")
+
+    async def scenario():
+        async with instances.run("a", kubeconfig=kubeconfig, is_refused=True) as election:
+            assert "create the namespace missing" in election.problem
+
+    asyncio.run(scenario())
+    assert instances.log == []
+
+
+def test_requests_of_three_seconds_let_one_instance_start_keep_acting_and_hand_over(
+    plane, namespace, monkeypatch
+):
+    instances = Instances(plane.write_kubeconfig(namespace, plane.token, namespace=namespace))
+    send = Api._send_once
+
+    async def send_slowly(*arguments, **options):
+        response = await send(*arguments, **options)
+        await asyncio.sleep(3)
+        return response
+
+    monkeypatch.setattr(Api, "_send_once", send_slowly)
+
+    async def scenario():
+        async with instances.run("a") as election, instances.run("b"):
+            await asyncio.sleep(lease.LEASE_SECONDS)
+            assert (instances.log, election.may_act()) == (["a starts"], True)
+
+    asyncio.run(scenario())
+    assert plane.get(lease.LEASES.path(namespace, LEASE))["spec"]["holderIdentity"] == ""
 
 
 def is_acting(controller):

@@ -8,7 +8,6 @@ duration, which leaves time for the holder's last writes to arrive.
 from __future__ import annotations
 
 import asyncio
-import math
 import socket
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -31,9 +30,8 @@ LEASE_SECONDS: Final = 15
 RENEW_DEADLINE_SECONDS: Final = 10.0
 RENEW_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 1.0
-_ATTEMPT_SECONDS: Final = 5.0
+REQUEST_SECONDS: Final = 5.0
 """One dead connection must not use up the whole renewal deadline."""
-_UNUSABLE: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
 _log = get_logger(__name__)
 
 
@@ -59,6 +57,9 @@ class Election:
         self._observed_at = 0.0
         self._holder = ""
         """The last known holder, which may still act even if the Lease has been deleted."""
+        self._written: Object | None = None
+        """The result of this instance's last write, if that succeeded. It saves a read."""
+        self._write_started = 0.0
         self._acts_until = 0.0
         self.problem = "the Lease has not been read yet"
 
@@ -69,39 +70,44 @@ class Election:
     async def run(self, act: Callable[[], Coroutine[None, None, None]]) -> None:
         """Run `act` anew each time this instance gets the Lease, and cancel it when that is lost."""
         try:
-            while await self._acquire():
+            while True:
+                await self._acquire()
                 _log.info("lease acquired", **self._labels)
                 await self._lead(act)
                 _log.warning("lease lost", **self._labels)
         finally:
             await self._release()
-        self._acts_until = math.inf
-        await act()
 
-    async def _acquire(self) -> bool:
-        """Stand by until this instance holds the Lease. Return False if it cannot use Leases at all."""
+    async def _acquire(self) -> None:
+        """Stand by until this instance holds the Lease."""
         reported = ""
         while True:
             try:
-                async with asyncio.timeout(_ATTEMPT_SECONDS):
-                    if await self._try_to_hold():
-                        self.problem = "the controller is starting"
-                        return True
-                self.problem = ""
-                status = f"waiting for {self._holder}"
-            except (ApiError, TimeoutError) as error:
-                if isinstance(error, ApiError) and error.status in _UNUSABLE and not self._holder:
-                    remedy = f"allow get, create and update on leases in {self._api.namespace}, then restart"
-                    _log.warning(
-                        "no leader election; run only one instance", error=str(error), remedy=remedy
-                    )
+                if await self._try_to_hold():
                     self.problem = "the controller is starting"
-                    return False
-                status = self.problem = f"cannot use the Lease: {str(error) or 'no response'}"
+                    return
+                self.problem = ""
+            except (ApiError, TimeoutError) as error:
+                self.problem = self._describe_failure(error)
+            status = self.problem or f"waiting for {self._holder}"
             if status != reported:
                 reported = status
-                _log.info("standing by", reason=status, **self._labels)
+                log = _log.warning if self.problem else _log.info
+                log("standing by", reason=status, **self._labels)
             await asyncio.sleep(POLL_SECONDS)
+
+    def _describe_failure(self, error: ApiError | TimeoutError) -> str:
+        problem = f"cannot use the Lease: {str(error) or 'no response'}"
+        status = error.status if isinstance(error, ApiError) else 0
+        namespace = self._api.namespace
+        if status == HTTPStatus.FORBIDDEN:
+            return (
+                f"{problem}; allow get, create and update on leases.coordination.k8s.io "
+                f"in the namespace {namespace}, as the Role in controller-rbac.yaml does"
+            )
+        if status == HTTPStatus.NOT_FOUND:
+            return f"{problem}; create the namespace {namespace}, or name another in the kubeconfig"
+        return problem
 
     async def _lead(self, act: Callable[[], Coroutine[None, None, None]]) -> None:
         tasks = asyncio.create_task(act()), asyncio.create_task(self._keep_renewing())
@@ -116,19 +122,23 @@ class Election:
 
     async def _keep_renewing(self) -> None:
         """Return once the deadline has passed, or another instance holds the Lease."""
+        renew_at = self._write_started + RENEW_SECONDS
         while self.may_act() and self._holder == self._identity:
-            await asyncio.sleep(min(RENEW_SECONDS, self._acts_until - monotonic()))
+            await asyncio.sleep(min(renew_at, self._acts_until) - monotonic())
+            renew_at = monotonic() + RENEW_SECONDS
             try:
-                async with asyncio.timeout(min(_ATTEMPT_SECONDS, self._acts_until - monotonic())):
+                async with asyncio.timeout(self._acts_until - monotonic()):
                     await self._try_to_hold()
             except (ApiError, TimeoutError) as error:
-                _log.warning("lease not renewed", error=str(error) or "no response")
+                _log.warning("lease not renewed", error=self._describe_failure(error))
         self._acts_until = 0.0
 
     async def _try_to_hold(self) -> bool:
         """Acquire or renew the Lease. Return False if another instance has it, or has just written it."""
+        if self._written and await self._claim(self._written):
+            return True
         started = monotonic()
-        lease = await self._api.get(self._path)
+        lease = await self._read()
         if lease != self._observed:
             self._observed, self._observed_at = lease, monotonic()
         spec = lease.get("spec", {}) if lease else {}
@@ -137,6 +147,15 @@ class Election:
         expires_at = self._observed_at + spec.get("leaseDurationSeconds", LEASE_SECONDS)
         if self._holder not in ("", self._identity) and started < expires_at:
             return False
+        return await self._claim(lease)
+
+    async def _read(self) -> Object | None:
+        async with asyncio.timeout(REQUEST_SECONDS):
+            return await self._api.get(self._path)
+
+    async def _claim(self, lease: Object | None) -> bool:
+        """Write the Lease as its holder. Return False if `lease` is no longer its current state."""
+        spec = lease.get("spec", {}) if lease else {}
         now = datetime.fromtimestamp(unix_time(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = spec | {"leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
         if spec.get("holderIdentity") != self._identity:
@@ -144,17 +163,22 @@ class Election:
             spec.update(
                 holderIdentity=self._identity, acquireTime=now, leaseTransitions=transitions
             )
+        self._written = None
+        started = monotonic()
         try:
-            if lease:
-                await self._api.replace(self._path, lease | {"spec": spec})
-            else:
-                body = {"metadata": {"name": self._name}, "spec": spec}
-                await self._api.create(LEASES.path(self._api.namespace), body)
+            async with asyncio.timeout(REQUEST_SECONDS):
+                if lease:
+                    self._written = await self._api.replace(self._path, lease | {"spec": spec})
+                else:
+                    body = {"metadata": {"name": self._name}, "spec": spec}
+                    self._written = await self._api.create(LEASES.path(self._api.namespace), body)
         except ApiError as error:
-            if error.status == HTTPStatus.CONFLICT:
+            is_deleted = lease is not None and error.status == HTTPStatus.NOT_FOUND
+            if is_deleted or error.status == HTTPStatus.CONFLICT:
                 return False
             raise
         self._holder = self._identity
+        self._write_started = started
         self._acts_until = started + RENEW_DEADLINE_SECONDS
         return True
 
@@ -163,8 +187,8 @@ class Election:
         if self._holder != self._identity:
             return
         with suppress(ApiError, TimeoutError):
-            async with asyncio.timeout(_ATTEMPT_SECONDS):
-                lease = await self._api.get(self._path)
-                if lease and lease["spec"].get("holderIdentity") == self._identity:
-                    lease["spec"]["holderIdentity"] = ""
+            lease = await self._read()
+            if lease and lease["spec"].get("holderIdentity") == self._identity:
+                lease["spec"]["holderIdentity"] = ""
+                async with asyncio.timeout(REQUEST_SECONDS):
                     await self._api.replace(self._path, lease)
