@@ -127,6 +127,7 @@ proxy:
   enabled: false
   replicas: 2
   # By the name of their rate limit. `llm: false` limits any other HTTP API by requests.
+  # A key for an http URL other than loopback needs `allowPlaintextKey: true`.
   #   openai:
   #     url: https://api.openai.com
   #     apiKeySecret: {name: provider-keys, key: openai}

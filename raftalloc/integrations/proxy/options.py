@@ -12,6 +12,7 @@ from yarl import URL
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.proxy.upstreams import Upstream
+from raftalloc.security.names import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -33,6 +34,7 @@ def parse_upstreams(
     api: Sequence[str] = (),
     api_key_env: Sequence[str] = (),
     api_key_header: Sequence[str] = (),
+    allow_plaintext_key: Sequence[str] = (),
     allow: Sequence[str] = (),
     model_limit: Sequence[str] = (),
 ) -> list[Upstream]:
@@ -69,7 +71,26 @@ def parse_upstreams(
             raise _invalid("model_limit", "needs NAME=MODEL=LIMIT, where NAME is an LLM API")
         model_limits = (*found[name].model_limits, (pattern, limit))
         found[name] = replace(found[name], model_limits=model_limits)
+    _check_keys_are_protected(found, allow_plaintext_key)
     return list(found.values())
+
+
+def _check_keys_are_protected(upstreams: dict[str, Upstream], exempt: Sequence[str]) -> None:
+    for name in exempt:
+        _check_known("allow_plaintext_key", name, upstreams)
+    for name, upstream in upstreams.items():
+        is_exposed = upstream.url.scheme == "http" and not is_loopback(upstream.host)
+        if upstream.key and is_exposed and name not in exempt:
+            raise InvalidRequest(
+                "api_key_env",
+                f"the key for {name} would cross the network without TLS",
+                f"use an https URL, or add --allow-plaintext-key {name} if you trust that network",
+            )
+
+
+def _check_known(field: str, name: str, known: dict[str, Upstream]) -> None:
+    if name not in known:
+        raise InvalidRequest(field, "names no upstream", f"use one of: {', '.join(known)}")
 
 
 def _split(
@@ -79,8 +100,8 @@ def _split(
         name, _, value = word.partition("=")
         if not (value and _NAME.fullmatch(name)):
             raise _invalid(field, "needs NAME=VALUE, with a name of letters, digits, ., _ and -")
-        if known is not None and name not in known:
-            raise InvalidRequest(field, "names no upstream", f"use one of: {', '.join(known)}")
+        if known is not None:
+            _check_known(field, name, known)
         yield name, value
 
 

@@ -154,6 +154,17 @@ def test_a_bad_value_is_named(setting, complaint):
     assert (done.returncode, complaint in done.stderr) == (1, True), done.stderr
 
 
+def test_a_key_without_tls_needs_loopback_or_its_upstreams_consent():
+    def template(url, **more):
+        upstream = {"url": url, "apiKeySecret": {"name": "keys", "key": "a"}, **more}
+        return helm_template(values={"proxy": {"enabled": True, "upstreams": {"llm": upstream}}})
+
+    remote = "http://127.0.0.1.invalid:8000"
+    assert "proxy.upstreams.llm.allowPlaintextKey=true" in template(remote).stderr
+    assert '"--allow-plaintext-key=llm"' in template(remote, allowPlaintextKey=True).stdout
+    assert template("http://localhost:8000").returncode == 0
+
+
 @pytest.mark.slow
 def test_labels_variables_and_volumes_reach_their_pods():
     templates = {

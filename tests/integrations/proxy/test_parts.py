@@ -54,6 +54,7 @@ def inspect(body, path="/v1/completions"):
         *(("api_key_env", word) for word in ("llm=sk-secret", "secret", "secret=PATH")),
         ("api_key_header", "llm=Authorization: secret"),
         ("allow", "llm=v1/files"),
+        ("allow_plaintext_key", "secret"),
     ],
 )
 def test_an_invalid_option_is_named_but_not_quoted(field, word):
@@ -61,6 +62,28 @@ def test_an_invalid_option_is_named_but_not_quoted(field, word):
         parse_upstreams([LLM], **{field: [word]})
     assert caught.value.field == field
     assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("field", ["llms", "api"])
+def test_a_key_crosses_the_network_without_tls_only_where_that_is_allowed(field, monkeypatch):
+    monkeypatch.setenv("KEY", "secret")
+    words = {"llms": [], field: ["a=http://a.invalid", "b=http://b.invalid"]}
+    words["api_key_env"] = ["a=KEY", "b=KEY"]
+    with pytest.raises(InvalidRequest, match="--allow-plaintext-key a"):
+        parse_upstreams(**words)
+    with pytest.raises(InvalidRequest, match="--allow-plaintext-key b"):
+        parse_upstreams(**words, allow_plaintext_key=["a"])
+    allowed = parse_upstreams(**words, allow_plaintext_key=["a", "b"])
+    assert [each.key for each in allowed] == ["secret", "secret"]
+
+
+@pytest.mark.parametrize(
+    "url", ["https://a.invalid", "http://localhost:1", "http://127.0.0.1:1", "http://[::1]:1"]
+)
+def test_https_loopback_and_upstreams_without_a_key_need_no_option(url, monkeypatch):
+    monkeypatch.setenv("KEY", "secret")
+    upstreams = parse_upstreams([f"a={url}", "b=http://b.invalid"], api_key_env=["a=KEY"])
+    assert [each.key for each in upstreams] == ["secret", ""]
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,14 @@
 {{- if and (.Values.proxy).enabled (not (.Values.proxy).upstreams) -}}
   {{- fail "proxy.upstreams: the proxy needs an upstream; set proxy.upstreams.NAME.url" -}}
 {{- end -}}
+{{- if (.Values.proxy).enabled -}}
+  {{- range $upstream, $each := .Values.proxy.upstreams -}}
+    {{- $isLoopback := regexMatch `^http://(localhost|127(\.[0-9]+){3}|\[::1\])([:/]|$)` $each.url -}}
+    {{- if and $each.apiKeySecret (hasPrefix "http:" $each.url) (not $isLoopback) (not $each.allowPlaintextKey) -}}
+      {{- fail (printf "proxy.upstreams.%s.url: the key would cross the network without TLS; use https, or set proxy.upstreams.%s.allowPlaintextKey=true if you trust that network" $upstream $upstream) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- range $label, $_ := include "raftalloc.selector" (list . "any") | fromYaml -}}
   {{- if hasKey ($.Values.podLabels | default dict) $label -}}
     {{- fail (printf "podLabels: the chart selects its pods by %s; use another label" $label) -}}

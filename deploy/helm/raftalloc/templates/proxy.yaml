@@ -10,6 +10,9 @@
     {{- $args = append $args (print "--api-key-env=" $upstream "=" $variable) }}
     {{- $env = append $env (dict "name" $variable "valueFrom" (dict "secretKeyRef" .)) }}
   {{- end }}
+  {{- if $each.allowPlaintextKey }}
+    {{- $args = append $args (print "--allow-plaintext-key=" $upstream) }}
+  {{- end }}
 {{- end }}
 apiVersion: v1
 kind: Service

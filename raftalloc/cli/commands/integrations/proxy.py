@@ -21,7 +21,6 @@ from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.options import parse_upstreams
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
-from raftalloc.security.names import is_loopback
 from raftalloc.server.transport.descriptors import raise_descriptor_limit
 from raftalloc.server.transport.http import HttpServer
 from raftalloc.telemetry import logs
@@ -62,6 +61,13 @@ def proxy(
         typer.Option(
             metavar="NAME=HEADER",
             help="Header for that key. Default: the one with the caller's token. Repeatable.",
+        ),
+    ] = None,
+    allow_plaintext_key: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Send this upstream its key although its URL is http and not loopback. Repeatable.",
         ),
     ] = None,
     allow: Annotated[
@@ -133,6 +139,7 @@ def proxy(
         api=api or (),
         api_key_env=api_key_env or (),
         api_key_header=api_key_header or (),
+        allow_plaintext_key=allow_plaintext_key or (),
         allow=allow or (),
         model_limit=model_limit or (),
     )
@@ -175,10 +182,8 @@ def _announce(origin: str, upstreams: Sequence[Upstream], *, as_json: bool) -> N
     if as_json:
         urls = {each.name: str(each.url) for each in upstreams}
         output.show_json({"url": origin, "upstreams": urls}, line=True)
-    for each in upstreams:
-        if not as_json:
+    else:
+        for each in upstreams:
             note = "" if each.key else ", without a key"
             output.print_line(f"forwarding {origin}/{each.name} to {each.url}{note}")
-        if each.key and each.url.scheme == "http" and not is_loopback(each.url.host or ""):
-            log.warning("the provider's key is sent without TLS", upstream=each.name)
     sys.stdout.flush()
