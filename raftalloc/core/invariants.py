@@ -31,6 +31,7 @@ from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.queue.agent_turns import WaitingAgent
+from raftalloc.core.state.quotas.commitments import Commitments
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.reservations.table import Reservation
@@ -310,13 +311,15 @@ def _check_budgets(state: State) -> Iterator[str]:
             now_ms = state.now_ms
             if account.column >= 0 and account.rate != quotas.used.item(row, account.column):
                 yield f"{name}: rate {account.rate}, should be {quotas.used[row, account.column]}"
-            totals = account.commitments
-            if totals is not None and totals != commitments.recount(state, row, account):
-                yield f"{name}: commitments do not match the live allocations"
             if account.spent_at(now_ms) < 0 or (account.ends_ms <= now_ms and not account.idle):
                 yield f"{name}: spending is negative or the period ended without a renewal"
             if account.threshold_at(now_ms) and not account.idle:
                 yield f"{name}: threshold {account.threshold_at(now_ms)}/1000 was reached but not reported"
+    for (row, workflow), totals in commitments.count(state, budgets.by_row).items():
+        for account, total in zip(budgets.stored(row, workflow), totals, strict=True):
+            unused = Commitments(account.budget)
+            if (account.commitments or unused) != (total or unused):
+                yield f"budgets of {quotas.names[row]} {workflow}: commitments do not match the allocations"
     for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         allocation_id = state.allocations.get(row, "id")
         preemptor = state.allocations.get(row, "preemptor")

@@ -7,9 +7,11 @@ import pytest
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.model.commands import Tick
 from raftalloc.core.model.rules import RULES
+from raftalloc.core.state.quotas.commitments import Commitments
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.support.settle_loops import REQUEUED, budgeted_reservation
 from tests.marks import campaign, heavy_after_first
+from tools.statemachine.budget_workload import run_budget_seed
 from tools.statemachine.replicas import COMMANDS_PER_SEED, Replicas, run_seed
 from tools.statemachine.runner import try_seeds
 from tools.statemachine.workload import GENERATORS
@@ -18,6 +20,18 @@ from tools.statemachine.workload import GENERATORS
 @pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=6, long=400))))
 def test_random_commands_pass_every_check(seed):
     assert run_seed(seed) >= COMMANDS_PER_SEED
+
+
+@pytest.mark.parametrize("seed", heavy_after_first(range(campaign(short=4, long=200))))
+def test_no_budget_is_overspent(seed):
+    run_budget_seed(seed)
+
+
+@pytest.mark.heavy
+def test_overspending_is_detected(monkeypatch):
+    monkeypatch.setattr(Commitments, "in_period", lambda *_: 0)
+    with pytest.raises(AssertionError, match="spent of"):
+        list(map(run_budget_seed, range(10)))
 
 
 @pytest.mark.heavy

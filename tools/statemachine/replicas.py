@@ -88,8 +88,8 @@ class Replicas:
             if isinstance(envelope.command, Allocate):
                 explain.for_request(live, envelope.command, envelope.origin.principal, live.index)
 
-    def apply(self, entry: Entry, *, replay: bool = False) -> None:
-        """Apply an entry to both. With `replay`, the twin folds its events, as during recovery."""
+    def apply(self, entry: Entry, *, replay: bool = False) -> list[Event]:
+        """Apply an entry to both, and return its events. With `replay`, the twin folds them, as in recovery."""
         live, index = self.live, self.live.index + 1
         rules_version = live.rules_version
         is_same_time = entry.at_ms == live.now_ms
@@ -127,6 +127,7 @@ class Replicas:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
             assert self._busy_entries <= BUSY_ENTRIES_MAX, "settle reaches no fixed point"
+        return [record.event for record in records]
 
     def _watch_gangs(self, rules_version: int, events: Sequence[Event]) -> None:
         """Note whether a reservation has taken room since the gangs now pending were queued."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftalloc.core.fastpath.kernel import KERNEL
+from tools.statemachine.budget_workload import run_budget_seed
 from tools.statemachine.replicas import run_seed
 
 PROGRAM = "python -m tools.statemachine"
@@ -48,6 +49,7 @@ def _try_seed(seed: int, *, with_trace: bool) -> SeedResult:
     signal.setitimer(signal.ITIMER_VIRTUAL, SEED_CPU_S)
     try:
         commands = run_seed(seed, trace)
+        run_budget_seed(seed, trace)
     except Exception:  # noqa: BLE001 - any exception would stop a replica
         failure = [f"{traceback.format_exc(-4)}Reproduce with: {PROGRAM} --seed {seed} --trace"]
     finally:

@@ -28,6 +28,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     ANY_VERSION,
     GRACE_UNSET,
     PREEMPT,
+    PREEMPT_OPEN_ENDED,
     REFUSE,
     Budget,
     QuotaNode,
@@ -702,7 +703,11 @@ class Workload:
             self.pick("cpu", "cpu", "api_quota"),
             amount,
             *period,
-            self.pick(REFUSE, PREEMPT, PREEMPT),
+            self.pick(
+                REFUSE,
+                PREEMPT,
+                PREEMPT_OPEN_ENDED if self.state.rules.committed_budgets else PREEMPT,
+            ),
         )
 
     def is_billing(self) -> bool:

@@ -706,21 +706,25 @@ class Budget(_message.Message):
     class _AtZeroEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Budget._AtZero.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         AT_ZERO_UNSPECIFIED: Budget._AtZero.ValueType  # 0
-        """Equivalent to REFUSE."""
+        """PREEMPT_OPEN_ENDED, but REFUSE for tokens and for a budget that already has that setting."""
         AT_ZERO_REFUSE: Budget._AtZero.ValueType  # 1
         """No new allocations start. Live allocations continue."""
         AT_ZERO_PREEMPT: Budget._AtZero.ValueType  # 2
         """Live allocations also end after the preemption grace period, unless they are non-preemptible."""
+        AT_ZERO_PREEMPT_OPEN_ENDED: Budget._AtZero.ValueType  # 3
+        """Only the allocations without a duration end, once spending and commitments together reach the budget."""
 
     class AtZero(_AtZero, metaclass=_AtZeroEnumTypeWrapper):
         """The action to take when a budget is exhausted."""
 
     AT_ZERO_UNSPECIFIED: Budget.AtZero.ValueType  # 0
-    """Equivalent to REFUSE."""
+    """PREEMPT_OPEN_ENDED, but REFUSE for tokens and for a budget that already has that setting."""
     AT_ZERO_REFUSE: Budget.AtZero.ValueType  # 1
     """No new allocations start. Live allocations continue."""
     AT_ZERO_PREEMPT: Budget.AtZero.ValueType  # 2
     """Live allocations also end after the preemption grace period, unless they are non-preemptible."""
+    AT_ZERO_PREEMPT_OPEN_ENDED: Budget.AtZero.ValueType  # 3
+    """Only the allocations without a duration end, once spending and commitments together reach the budget."""
 
     KIND_FIELD_NUMBER: _builtins.int
     AMOUNT_UNIT_S_FIELD_NUMBER: _builtins.int

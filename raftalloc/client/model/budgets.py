@@ -30,6 +30,7 @@ from raftalloc.core.model.quotas.periods import (
     budget_unit,
     format_period,
     format_unit_seconds,
+    is_token_kind,
     rate_period_ms,
 )
 from raftalloc.errors import InvalidRequest
@@ -53,7 +54,11 @@ _PERIODS: Final = {
     "week": Budget.PERIOD_WEEK,
     "month": Budget.PERIOD_MONTH,
 }
-_AT_ZERO: Final = {"refuse": Budget.AT_ZERO_REFUSE, "preempt": Budget.AT_ZERO_PREEMPT}
+_AT_ZERO: Final = {
+    "refuse": Budget.AT_ZERO_REFUSE,
+    "preempt": Budget.AT_ZERO_PREEMPT,
+    "preempt-open-ended": Budget.AT_ZERO_PREEMPT_OPEN_ENDED,
+}
 _WARN: Final = "warn="
 _WARNING_PERCENT: Final = re.compile(r"[0-9]{1,2}(\.[0-9])?")
 
@@ -225,6 +230,26 @@ def find_caps(quota: quotas_pb2.QuotaNode) -> list[quotas_pb2.Budget]:
     ]
 
 
+def keep_refusals(old: quotas_pb2.Allowance, new: quotas_pb2.Allowance) -> None:
+    """Let a budget that names no action keep `refuse`, so that repeating it never starts to end work."""
+    for stored, wanted in (
+        (old.budgets, new.budgets),
+        (old.workflow_budgets, new.workflow_budgets),
+    ):
+        refusing = {_key(each) for each in stored if each.at_zero == Budget.AT_ZERO_REFUSE}
+        refuse_by_default(each for each in wanted if _key(each) in refusing)
+
+
+def refuse_by_default(budgets: Iterable[quotas_pb2.Budget]) -> None:
+    """Give `refuse` to the budgets that name no action."""
+    for budget in budgets:
+        budget.at_zero = budget.at_zero or Budget.AT_ZERO_REFUSE
+
+
+def _key(budget: quotas_pb2.Budget) -> tuple[str, int, int]:
+    return budget.kind, budget.period, budget.length_ms
+
+
 def _parse_period_ms(period: str, field: str) -> int:
     try:
         return to_period_ms(period, field=field)
@@ -287,7 +312,7 @@ def _parse_count_or_hours(kind: str, text: str, field: str) -> Fraction:
 
 
 def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
-    """Parse `preempt`, `refuse`, `warn=50%` or `warn=none` into `budget`."""
+    """Parse an action such as `refuse`, or `warn=50%` or `warn=none`, into `budget`."""
     share = option.removeprefix(_WARN).removesuffix("%")
     if option in _AT_ZERO:
         budget.at_zero = _AT_ZERO[option]
@@ -296,7 +321,7 @@ def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
     elif option.startswith(_WARN) and _WARNING_PERCENT.fullmatch(share) and float(share) > 0:
         budget.warnings.append(parse_percentage(share, field=field))
     else:
-        remedy = "use preempt, refuse, warn=50% or warn=none"
+        remedy = "use preempt, preempt-open-ended, refuse, warn=50% or warn=none"
         raise InvalidRequest(field, f"unknown option {option!r:.40}", remedy)
 
 
@@ -325,6 +350,8 @@ def format_budget(budget: quotas_pb2.Budget) -> str:
         words[0] += f"/{format_period(budget.period, budget.length_ms)}"
     if budget.at_zero == Budget.AT_ZERO_PREEMPT:
         words.append("preempt")
+    elif budget.at_zero == Budget.AT_ZERO_REFUSE and not is_token_kind(budget.kind):
+        words.append("refuse")
     warnings = [each for each in budget.warnings if each != EXHAUSTED]
     if budget.warnings and not warnings:
         words.append(f"{_WARN}none")

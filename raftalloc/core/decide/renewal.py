@@ -34,6 +34,7 @@ from raftalloc.core.quota import burst, checks, durations
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import reserved_columns, unreserved_charges
+from raftalloc.core.quota.request_costs import Candidates
 from raftalloc.core.quota.spending import allocation_workflow
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.scheduler.reservations.draws import draw_rules
@@ -212,6 +213,7 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
         extends_ms=duration_ms,
         workflow_id=allocation_workflow(state, row),
         tenant=allocation_tenant(state, row),
+        candidates=Candidates(node=allocations.get(row, "node")),
     )
     chain = list(state.quotas.chain(allocations.get(row, "quota")))
     return checks.check_budgets(state, charge, chain)

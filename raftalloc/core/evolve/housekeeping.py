@@ -51,6 +51,7 @@ def _drop_request_caches(state: State) -> None:
     """Empty the caches whose keys come from requests, and so may never be looked up again."""
     state.caches.demands.clear()
     state.caches.member_counts.clear()
+    state.caches.price_classes.clear()
     state.caches.card_sizes.clear()
     state.caches.shares.dominant.clear()
     state.meters.tariffs.clear()

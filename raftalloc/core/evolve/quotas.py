@@ -31,7 +31,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaOverrun,
     QuotaSpec,
 )
-from raftalloc.core.quota import adjustment, commitments
+from raftalloc.core.quota import adjustment
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import allocation_derived, undrawn_derived
 from raftalloc.core.quota.nominal_shares import divide_nominal
@@ -296,15 +296,6 @@ def update_budget_rates(state: State, row: int) -> None:
     """Update the spending rates of a quota and its ancestors after its usage changes."""
     for ancestor in state.quotas.chain(row):
         state.budgets.update_rates(ancestor, state.quotas.used.item, state.now_ms)
-
-
-def charge_commitments(state: State, row: int, sign: int) -> None:
-    """Add (+1) or remove (-1) an allocation's future use in its budgets' derived totals."""
-    get = state.allocations.get
-    amounts = {column: sign * amount for column, amount, _ in state.allocations.parts(row)}
-    commitments.update(
-        state, get(row, "quota"), amounts, get(row, "granted_ms"), get(row, "ends_ms")
-    )
 
 
 def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnded) -> None:

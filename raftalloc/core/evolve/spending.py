@@ -10,7 +10,7 @@ from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.accounting.pricing import PriceTable
 from raftalloc.core.model.events import SpendingAdjusted
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
-from raftalloc.core.quota import spending
+from raftalloc.core.quota import commitments, spending
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
@@ -63,14 +63,45 @@ def apply_adjustment(state: State, event: SpendingAdjusted) -> None:
     invalidation.wake_all(state)
 
 
-def tally(state: State, spender: spending.Spender, parts: Sequence[Part], sign: int) -> None:
-    """Add (+1) or remove (-1) an allocation's load on its cost and workflow budgets."""
+def tally(
+    state: State,
+    spender: spending.Spender,
+    parts: Sequence[Part],
+    term: commitments.Term,
+    sign: int,
+) -> None:
+    """Add (+1) or remove (-1) an allocation's commitments, and its load on cost and workflow budgets."""
     for quota, workflow, accounts in spending.spender_accounts(state, spender):
-        work.spend(4 * len(accounts))
-        own = spending.tallied_loads(state, parts, workflow, accounts)
-        if any(own):
-            loads = [each.load + sign * load for each, load in zip(accounts, own, strict=True)]
+        work.spend(6 * len(accounts))
+        changes = [sign * spending.load_of(state, parts, each) for each in accounts]
+        commitments.update(state, workflow, accounts, changes, term)
+        loads = [
+            each.load + change if spending.is_tallied(workflow, each) else each.load
+            for each, change in zip(accounts, changes, strict=True)
+        ]
+        if loads != [each.load for each in accounts]:
             _set_loads(state, quota, workflow, accounts, loads)
+        elif any(changes):
+            state.budgets.review_stops(quota, workflow, state.now_ms)
+
+
+def move_commitments(state: State, row: int, old_term: commitments.Term) -> None:
+    """Update an allocation's commitments after its end has moved."""
+    term = commitments.allocation_term(state, row)
+    spender = spending.allocation_spender(state, row)
+    for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        loads = [spending.allocation_load(state, row, each) for each in accounts]
+        commitments.update(state, workflow, accounts, [-load for load in loads], old_term)
+        commitments.update(state, workflow, accounts, loads, term)
+        state.budgets.review_stops(quota, workflow, state.now_ms)
+
+
+def recount_commitments(state: State, quotas: Iterable[int]) -> None:
+    """Recompute the commitments under some quotas. Their loads must be current."""
+    for (quota, workflow), totals in commitments.count(state, dict.fromkeys(quotas)).items():
+        for account, total in zip(state.budgets.stored(quota, workflow), totals, strict=True):
+            account.commitments = total
+        state.budgets.review_stops(quota, workflow, state.now_ms)
 
 
 def apply_prices(state: State) -> None:
@@ -80,9 +111,10 @@ def apply_prices(state: State) -> None:
 
 
 def recount(state: State, quotas: Iterable[int]) -> None:
-    """Recompute the loads under some quotas, after a change to budgets, the tree or prices."""
+    """Recompute loads and commitments under some quotas, after a change to budgets, the tree or prices."""
     invalidation.on_call_budgets_changed(state)
-    for quota in work.counted(sorted(quotas), 2):
+    budgeted = sorted(filter(state.budgets.by_row.__contains__, quotas))
+    for quota in work.counted(budgeted, 2):
         if not spending.has_tallies(state, quota):
             continue
         for name, loads in work.counted(spending.count_loads(state, quota).items(), 5):
@@ -91,6 +123,7 @@ def recount(state: State, quotas: Iterable[int]) -> None:
                     _set_loads(state, quota, workflow, accounts, loads)
         state.budgets.dirty_rows[quota] = None
         invalidation.wake_all(state)
+    recount_commitments(state, budgeted)
 
 
 def _set_loads(

@@ -7,12 +7,11 @@ still grant the rest, for example through a burst or soft limit.
 
 Per-agent limits and budgets are not stored in arrays. `admit` checks them in Python before the
 kernel runs, using `quota.checks`, and `reconcile` follows it. A run has a single timestamp, so
-remaining budgets are constant within it. Requests that depend on `quota.commitments`, which are
-not constant, take the slow path.
+only its own commitments lower a budget's balance. `admit` therefore requires a balance that could pay
+twice for the whole run, were all its requests like the one being checked. Requests that commit a rate
+kind, or more than one period, take the slow path.
 
-An allocation's cost depends on its node, so `reconcile` tallies cost and workflow budgets after the
-kernel, in command order. A tally changes a balance only once per timestamp, by `Account.rounding_at`, and
-`admit` allows for that.
+An allocation's cost depends on its node, so `reconcile` tallies budgets after the kernel, in command order.
 
 `count_before_event` ends a run at a command for which a quota may record an event.
 """
@@ -21,7 +20,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import pairwise, repeat
 from typing import Final, NamedTuple
@@ -35,6 +34,7 @@ from raftalloc.core.evolve import quotas
 from raftalloc.core.evolve.spending import tally
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
+from raftalloc.core.model.quotas.periods import rate_period_ms
 from raftalloc.core.model.quotas.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
@@ -197,8 +197,7 @@ class UsageDelta(NamedTuple):
     spender: Spender
     amounts: dict[int, int]
     allocations: int
-    granted_ms: int = 0
-    ends_ms: int = 0
+    term: commitments.Term
     parts: Sequence[Part] = ()
 
 
@@ -251,7 +250,9 @@ def _can_defer_tally(state: State, spender: Spender, grants: int) -> bool:
         ):
             return False
         for account in accounts:
-            if account.is_rounding_decisive(state.now_ms) or (grants and account.must_preempt):
+            if account.stopped_load or (grants and account.must_preempt):
+                return False
+            if account.is_rounding_decisive(state.now_ms):
                 return False
     return True
 
@@ -272,11 +273,8 @@ def reconcile(
         quotas.update_budget_rates(state, quota)
     granted_parts = map(state.allocations.parts, granted_rows.tolist())
     for delta in work.counted(admitted[:done], 20):
-        if delta.ends_ms:
-            quota = delta.spender.quota
-            commitments.update(state, quota, delta.amounts, delta.granted_ms, delta.ends_ms)
         parts = next(granted_parts) if delta.allocations > 0 else delta.parts
-        tally(state, delta.spender, parts, delta.allocations)
+        tally(state, delta.spender, parts, delta.term, delta.allocations)
 
 
 def apply_delta(state: State, delta: UsageDelta) -> None:
@@ -299,8 +297,7 @@ def apply_delta(state: State, delta: UsageDelta) -> None:
 def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
     """Yield the delta for releasing each allocation row, stopping at the first -1."""
     columns = state.allocations.table.columns
-    values = [columns[name][rows].tolist() for name in ("agent", "granted_ms", "ends_ms")]
-    for row, agent, granted_ms, ends_ms in zip(rows.tolist(), *values, strict=True):
+    for row, agent in zip(rows.tolist(), columns["agent"][rows].tolist(), strict=True):
         if row < 0:
             return
         parts = state.allocations.parts(row)
@@ -309,8 +306,7 @@ def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
             spending.allocation_spender(state, row),
             {column: -amount for column, amount, _ in parts},
             -1,
-            granted_ms,
-            ends_ms,
+            commitments.allocation_term(state, row),
             parts,
         )
 
@@ -329,7 +325,7 @@ def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
         return map(allocate.string_table.__getitem__, indices)
 
     return map(
-        cache(partial(_build_candidate, state)),
+        cache(partial(_build_candidate, state, len(inputs.quotas))),
         map(strings.table.__getitem__, principals[~run.is_release].tolist()),
         names("agent_id") if state.quotas.agent_usage.active else repeat(""),
         names("workflow_id") if state.budgets.workflows else repeat(""),
@@ -341,6 +337,7 @@ def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
 
 def _build_candidate(
     state: State,
+    grants: int,
     principal: str,
     agent_id: str,
     workflow_id: str,
@@ -348,7 +345,7 @@ def _build_candidate(
     parts: tuple[tuple[int, int], ...],
     duration_ms: int,
 ) -> _Candidate | None:
-    """Return None if a budget rejects or commits the request, or a soft rule may emit an event."""
+    """Return None if a budget may reject one of the run's `grants`, or a soft rule may emit an event."""
     quotas = state.quotas
     agent_usage = state.quotas.agent_usage
     until_ms = duration_ms and state.now_ms + duration_ms
@@ -361,19 +358,26 @@ def _build_candidate(
         row for row in chain if row in agent_usage.limits or row in agent_usage.count_limits
     ]
     budgeted = [row for row in chain if row in state.budgets.by_row]
-    if not quotas.soft.keys().isdisjoint(limiting + budgeted) or (
-        budgeted and any(checks.check_budgets(state, charge, budgeted, with_rounding=True))
-    ):
+    if not quotas.soft.keys().isdisjoint(limiting + budgeted):
         return None
-    amounts = dict(parts)
-    if any(
-        account.column in amounts and commitments.applies(state, account.budget.kind)
-        for row in budgeted
-        for account in state.budgets.by_row[row]
-    ):
+    if budgeted and not _is_affordable(state, charge, budgeted, grants):
         return None
     spender = Spender(quota, workflow_id, tenant) if state.budgets.workflows else Spender(quota)
-    return _Candidate(UsageDelta(agent_id, spender, amounts, 1), charge, limiting)
+    term = commitments.Term(state.now_ms, until_ms, until_ms)
+    return _Candidate(UsageDelta(agent_id, spender, dict(parts), 1, term), charge, limiting)
+
+
+def _is_affordable(state: State, charge: checks.Charge, chain: list[int], grants: int) -> bool:
+    """Return whether the budgets admit a request, whichever of the run's others come before it."""
+    columns = dict(charge.parts)
+    duration_ms = charge.until_ms - state.now_ms
+    for _, _, accounts in spending.tenant_accounts(state, chain, charge.workflow_id, charge.tenant):
+        for account in accounts:
+            is_rate = account.column in columns and rate_period_ms(account.budget.kind)
+            if is_rate or duration_ms > account.budget.longest_ms:
+                return False
+    whole_run = replace(charge, members=2 * grants)
+    return not any(checks.check_budgets(state, whole_run, chain, with_margin=True))
 
 
 def _check_agent_limits(state: State, candidate: _Candidate | None) -> UsageDelta | None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.billing import UNMETERED_REQUESTS
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_12
 from raftalloc.core.model.throttling import throttle
 
@@ -28,8 +30,17 @@ def required_rules(command: Command) -> int:
         isinstance(command, ADDED_COMMANDS)
         or any(is_set(command, path) for path in ADDED_FIELDS.get(type(command), ()))
         or UNMETERED_REQUESTS in billed_dimensions(command)
+        or _preempts_open_ended(command)
     )
     return RULES_12 if is_new else PREVIOUS_RULES
+
+
+def _preempts_open_ended(command: Command) -> bool:
+    return isinstance(command, ApplyQuotas) and any(
+        budget.at_zero == PREEMPT_OPEN_ENDED
+        for quota in command.nodes
+        for budget in quota.allowance.budgets + quota.allowance.workflow_budgets
+    )
 
 
 def is_set(record: Any, path: str) -> bool:

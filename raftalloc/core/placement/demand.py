@@ -21,6 +21,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
+from raftalloc.core.quota.request_costs import Candidates
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
@@ -74,6 +75,13 @@ class Demand:
     def cards(self) -> tuple[tuple[str, ...], tuple[int, ...]]:
         """The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
         return self.models, self.spec.card_range
+
+    @cached_property
+    def candidates(self) -> Candidates:
+        """The nodes whose prices may apply. With roles, any node counts."""
+        if self.roles:
+            return Candidates()
+        return Candidates(self.constraints_and_pool, self.cards if self.gpu else None)
 
     @cached_property
     def limit_by_node(self) -> dict[int, int]:

@@ -114,10 +114,8 @@ def _lowest_balance(state: State, row: int, column: int) -> list[int]:
 
 def undelegated_balance(state: State, row: int, account: Account, workflow: str = "") -> int:
     """Subtract a subtree's delegations to get the unit-ms available without a token."""
-    if workflow or account.column < 0:  # These have neither commitments nor delegations.
-        return account.remaining_at(state.now_ms)
-    uncommitted = commitments.uncommitted_balance(state, row, account)
-    if not state.delegations.by_id:
+    uncommitted = commitments.uncommitted_balance(state, account)
+    if workflow or account.column < 0 or not state.delegations.by_id:
         return uncommitted
     quotas = state.quotas
     below = dict[str, None]()

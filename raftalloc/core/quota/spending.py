@@ -20,7 +20,7 @@ from raftalloc.core.model.accounting.billing import (
     TOKEN_DIMENSIONS,
     CallsBilled,
 )
-from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO, price_class
+from raftalloc.core.model.accounting.pricing import price_class
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.periods import COST, TOKENS, budget_unit
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS, qualify_workflow
@@ -94,10 +94,10 @@ def allocation_workflow(state: State, row: int) -> str:
 
 def allocation_load(state: State, row: int, account: Account) -> int:
     """Return an allocation's amount of a budget's kind, or its scaled cost per millisecond."""
-    return _load(state, state.allocations.parts(row), account)
+    return load_of(state, state.allocations.parts(row), account)
 
 
-def _load(state: State, parts: Sequence[Part], account: Account) -> int:
+def load_of(state: State, parts: Sequence[Part], account: Account) -> int:
     if account.budget.kind != COST:
         return sum(amount for column, amount, _ in parts if column == account.column)
     cost_of = state.budgets.prices.resources.scaled_cost
@@ -113,19 +113,6 @@ def _load(state: State, parts: Sequence[Part], account: Account) -> int:
 def supplier_price_class(state: State, row: int) -> str:
     registered = state.fleet.registered[row]
     return price_class(registered.attributes, registered.devices) if registered else ""
-
-
-def least_cost(state: State, parts: Iterable[tuple[int, int]], member_ms: int) -> int:
-    """Return the unit-seconds that a request costs on the cheapest node class; 0 only if it is free.
-
-    Quotas are checked before a node is chosen.
-    """
-    lowest = highest = 0
-    for column, amount in parts:
-        low, high = state.budgets.prices.resources.cost_range(state.kinds.names[column])
-        lowest = lowest + low * amount
-        highest = highest + high * amount
-    return max(1, lowest * member_ms // (SCALED_PER_PICO * SECOND_MS)) if highest else 0
 
 
 def subtree_allocations(state: State, quota: int) -> Column:
@@ -154,18 +141,14 @@ def count_loads(state: State, quota: int) -> dict[str, list[int]]:
         for _, workflow, accounts in allocation_accounts(state, (quota,), row):
             sums = loads.setdefault(workflow, [0] * len(accounts))
             parts = state.allocations.parts(row)
-            for position, load in enumerate(tallied_loads(state, parts, workflow, accounts)):
-                sums[position] += load
+            for position, account in enumerate(accounts):
+                if is_tallied(workflow, account):
+                    sums[position] += load_of(state, parts, account)
     return loads
 
 
-def tallied_loads(
-    state: State, parts: Sequence[Part], workflow: str, accounts: Iterable[Account]
-) -> list[int]:
-    return [
-        _load(state, parts, each) if workflow or each.budget.kind == COST else 0
-        for each in accounts
-    ]
+def is_tallied(workflow: str, account: Account) -> bool:
+    return bool(workflow) or account.budget.kind == COST
 
 
 # API calls

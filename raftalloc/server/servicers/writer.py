@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
+from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.encoding.blocks import CommandColumns
@@ -29,6 +30,7 @@ from raftalloc.errors import Rejected
 from raftalloc.server.auth.quotas import check_delegation, confine_change, confine_rate_limit
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
+from raftalloc.server.convert.quotas import fill_budget_actions
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.registered_kinds import check_kinds
 from raftalloc.server.retries import find_stored_outcome, restore_default_quota
@@ -88,6 +90,8 @@ class Writer:
     async def _handle(
         self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
     ) -> Message:
+        if isinstance(request, ApplyQuotasRequest):
+            fill_budget_actions(self._engine.state, request)
         explicit_type = getattr(request, "agent_type", "")
         command = match_agent_type(
             self._engine.state, rpc.to_command(request), explicit_type, call.scope.confined_to

@@ -77,11 +77,16 @@ class QuotaHandler(Handler[QuotaNode]):
         check_parents(
             context.config.quotas, dict.fromkeys(filter(None, parents.values()), "") | parents
         )
+        if context.config.upgrade.rules == "hold":  # The previous release has no other default.
+            for each in wanted.values():
+                allowance = each.request.allowance
+                budgets.refuse_by_default([*allowance.budgets, *allowance.workflow_budgets])
         for name in filter(current.__contains__, wanted):
             old = current[name].request
             new = wanted[name].request
             if not new.HasField("weight"):
                 new.weight = old.weight
+            budgets.keep_refusals(old.allowance, new.allowance)
             if ROOT not in current:
                 keep_delegation_flags(old.allowance, new.allowance)
             wanted[name] = _entry(new, wanted[name].source)

@@ -22,6 +22,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
+from raftalloc.core.model.records import GRANTED
 from tests.core.fastpath.support import cpu, events_of, large, nodes_of, random_batch, window
 from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.harness import Harness
@@ -216,11 +217,9 @@ def test_per_agent_limit_counts_releases_in_the_same_batch(own, cores):
 
 
 def test_a_batch_spends_a_budget_until_it_has_run_out():
-    harness = harness_with_quota(QuotaSpec(budgets=(Budget("cpu", 100),), agent_limits=cpu(50)))
-    short, long = (allocate("a", cpu=1, duration_ms=each) for each in (10_000, 11_000))
+    harness = harness_with_quota(QuotaSpec(budgets=(Budget("cpu", 200),), agent_limits=cpu(50)))
+    short = allocate("a", cpu=1, duration_ms=10_000)
     assert batched_grants(harness, harness.apply(1_000, [short] * 9)) == 9
-    harness.apply(11_000, [commands.Tick()])
-    assert batched_grants(harness, harness.apply(50_000, [short, short, long])) == 2, (
-        "90 of 100 are spent"
-    )
+    applied = harness.apply(2_000, [short] * 12)
+    assert [each.status for each in applied.outcomes].count(GRANTED) == 11, "90 of 200 are taken"
     assert check(harness.replicas.fast) == []

@@ -52,8 +52,8 @@ def test_batch_spends_the_price_of_each_node():
 
 
 def test_spent_workflow_is_rejected_within_a_batch():
-    harness = priced_cluster(workflow_budgets={"cost": 1})
-    harness.submit(allocate(cpu=1000, duration_ms=HOUR))
+    harness = priced_cluster(workflow_budgets={"cost": 15})
+    harness.submit(allocate(cpu=5000, duration_ms=HOUR))
     harness.advance(HOUR)
     applied = harness.apply(harness.now_ms, [allocate(cpu=1, workflow_id=name) for name in "xwy"])
     assert [each.status for each in applied.outcomes] == [GRANTED, REJECTED, GRANTED]
@@ -91,9 +91,15 @@ def rounding_cluster(field: str, budget: Budget) -> Harness:
 
 
 @pytest.mark.parametrize("field", ["budgets", "workflow_budgets"])
-@pytest.mark.parametrize("begins_with_release", [False, True])
 @pytest.mark.parametrize(
-    ("elapsed_ms", "reached"), [(9_998, []), (10_000, [500]), (20_000, [1000])]
+    ("begins_with_release", "elapsed_ms", "reached"),
+    [
+        (False, 9_998, []),
+        (True, 9_998, []),
+        (False, 10_000, [500]),
+        (True, 10_000, [500]),
+        (True, 20_000, [1000]),
+    ],
 )
 def test_threshold_that_rounding_crosses_is_reported_between_commands(
     field, begins_with_release, elapsed_ms, reached
@@ -113,11 +119,17 @@ def test_request_is_rejected_once_rounding_has_lowered_the_balance(field):
     assert [each.status for each in applied.outcomes] == [GRANTED, REJECTED]
 
 
+def test_spending_that_only_rounding_accounts_for_exhausts_a_budget():
+    harness = rounding_cluster("budgets", Budget(COST, 10, DAILY, warnings=()))
+    applied = harness.apply(harness.now_ms + 20_000, [allocate(cpu=1000)] * 4)
+    assert [each.status for each in applied.outcomes] == [REJECTED] * 4
+
+
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_displaced_workflow_lets_its_pending_request_start(monkeypatch, is_waiting):
     monkeypatch.setattr(budgets, "WORKFLOWS_MAX", 2)
-    harness = priced_cluster(workflow_budgets={"cost": 1})
-    harness.submit(allocate(cpu=1000, duration_ms=HOUR))
+    harness = priced_cluster(workflow_budgets={"cost": 15})
+    harness.submit(allocate(cpu=5000, duration_ms=HOUR))
     harness.advance(HOUR)
     if is_waiting:
         harness.submit(allocate(cpu=1000, wait_ms=DAY))

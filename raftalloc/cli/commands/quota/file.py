@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model import quotas
+from raftalloc.client.model.budgets import keep_refusals
 from raftalloc.config.quotas import QuotaFile, check_parents
 
 if TYPE_CHECKING:
@@ -69,11 +70,14 @@ def _unseen_parents(current: QuotasByName) -> set[str]:
 def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) -> None:
     """Make the request conditional on the current version of every quota it names.
 
-    For a scoped caller, also keep the settings that the cluster would, so that no diff shows them.
+    Also keep the omitted settings that the cluster would, so that no diff shows them.
     """
     for quota in request.nodes:
         quota.version = current[quota.name].version if quota.name in current else 0
-        if quota.name in current and "root" not in current:
+        if quota.name not in current:
+            continue
+        keep_refusals(current[quota.name].allowance, quota.allowance)
+        if "root" not in current:
             quotas.keep_delegation_flags(current[quota.name].allowance, quota.allowance)
     for deletion in request.deleted:
         deletion.version = current[deletion.name].version if deletion.name in current else 0

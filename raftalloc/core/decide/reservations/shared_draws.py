@@ -27,6 +27,7 @@ from raftalloc.core.preemption.notices import build_preempting_event, build_spar
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.quota.model_usage import charged_parts
+from raftalloc.core.quota.request_costs import Candidates
 from raftalloc.core.quota.spending import allocation_workflow
 from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.requeue import build_requeued_request
@@ -209,4 +210,5 @@ class _OwnQuotas:
             is_end_imposed=bool(get(row, "end_imposed")),
             workflow_id=allocation_workflow(state, row),
             tenant=allocation_tenant(state, row),
+            candidates=Candidates(node=get(row, "node")),
         )

@@ -62,6 +62,7 @@ class ResourcePrices:
     def __init__(self, picos: Mapping[Key, int]) -> None:
         self._picos = picos
         self._folded = {(kind, name.casefold()): (kind, name) for kind, name in picos}
+        self.has_classes = any(name for _, name in picos)
         self._ranges: dict[str, tuple[int, int]] = {}
         self._matches: dict[Key, tuple[Key, ...]] = {}
         self._unit_costs: dict[Key, int] = {}

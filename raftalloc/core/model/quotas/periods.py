@@ -58,6 +58,10 @@ def is_billed_kind(kind: str) -> bool:
     return base == TOKENS and bool(provider) if dot else base in _BILLED_UNITS
 
 
+def is_token_kind(kind: str) -> bool:
+    return kind != COST and is_billed_kind(kind)
+
+
 def period_end_ms(period: int, length_ms: int, at_ms: int) -> int:
     """Return the end of the period containing `at_ms`, or of a rolling step starting then."""
     if period == LIFETIME:

@@ -32,7 +32,12 @@ UNLIMITED_COUNT: Final = 1 << 50
 
 REFUSE: Final = 1
 PREEMPT: Final = 2
-AT_ZERO_NAMES: Final = {REFUSE: "refuse", PREEMPT: "preempt"}
+PREEMPT_OPEN_ENDED: Final = 3
+AT_ZERO_NAMES: Final = {
+    REFUSE: "refuse",
+    PREEMPT: "preempt",
+    PREEMPT_OPEN_ENDED: "preempt_open_ended",
+}
 WARNINGS_MAX: Final = 8
 BUDGETS_MAX: Final = 16
 """Maximum budgets per quota."""
@@ -50,7 +55,8 @@ class Budget:
         amount: Unit-seconds per period.
         length_ms: Duration of a rolling period.
         at_zero: Action on exhaustion. `REFUSE` rejects new requests; `PREEMPT` also ends active
-            allocations after a grace period.
+            allocations after a grace period. `PREEMPT_OPEN_ENDED` ends only those without a duration, once
+            spending and commitments together reach the budget.
         warnings: Thresholds, in thousandths, that emit `BudgetReached`.
     """
 

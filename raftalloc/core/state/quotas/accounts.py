@@ -37,32 +37,8 @@ from raftalloc.core.model.quotas.periods import (
     period_end_ms,
     step_ms,
 )
-from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
-
-
-@dataclass(slots=True)
-class Commitments:
-    """Totals over an account's allocations that have a duration. See `quota.commitments`.
-
-    Attributes:
-        short_rate: Canonical units of the allocations that last at most `period_ms`.
-        weighted_ends: Sum of amount * end time over those allocations. What they have yet to spend
-            is then `weighted_ends - short_rate * now`.
-        long_rate: Canonical units of the longer allocations, which commit whole periods.
-    """
-
-    period_ms: int
-    short_rate: int = 0
-    weighted_ends: int = 0
-    long_rate: int = 0
-
-    def add(self, amount: int, granted_ms: int, ends_ms: int) -> None:
-        """Count an allocation, or remove it if `amount` is negative."""
-        if ends_ms - granted_ms > self.period_ms:
-            self.long_rate += amount
-        else:
-            self.short_rate += amount
-            self.weighted_ends += amount * ends_ms
+from raftalloc.core.model.quotas.quota_spec import PREEMPT, PREEMPT_OPEN_ENDED, Budget
+from raftalloc.core.state.quotas.commitments import Commitments
 
 
 class Waiver(NamedTuple):
@@ -84,7 +60,9 @@ class Account:
         rate: Canonical units in use since `as_of_ms`.
         reached: Highest threshold already reported, in thousandths.
         past_steps: Spending in previous rolling steps, oldest first.
-        commitments: Derived; None until first needed.
+        commitments: Derived. None if the budget counts none, or no allocation has used it.
+        stopped_load: Derived. The load of the open-ended allocations, while they must be preempted.
+        fraction: With commitments, the part of a unit-ms of cost that `spent` lacks, in the scale of `load`.
         load: For cost and workflow budgets, the exact sum of the allocations' rates, from which
             `rate_of` gives `rate`. Other budgets take their rate from the quota's usage.
         calls: The part of `spent` that API calls caused.
@@ -103,6 +81,8 @@ class Account:
     reached: int = 0
     past_steps: tuple[int, ...] = ()
     commitments: Commitments | None = field(default=None, compare=False)
+    stopped_load: int = field(default=0, compare=False)
+    fraction: int = 0
     load: int = 0
     calls: int = 0
     estimated: int = 0
@@ -127,20 +107,61 @@ class Account:
         """Return the balance in unit-ms, which is negative if overspent."""
         return self.budget.total_unit_ms - self.spent_at(at_ms)
 
+    def uncommitted_at(self, at_ms: int) -> int:
+        """Return the unit-ms that new work may commit, in this period and in every later one."""
+        assert self.commitments is not None
+        later = self.budget.total_unit_ms * self._scale - self.commitments.in_later_period()
+        return min(self._scaled_uncommitted(self.commitments, at_ms), later) // self._scale
+
+    def stop_ms(self) -> int:
+        """Return when spending and commitments reach a budget that then preempts open-ended work, or 0."""
+        if self.budget.at_zero != PREEMPT_OPEN_ENDED or self.commitments is None:
+            return 0
+        open_ended_load = self.open_ended_load
+        if open_ended_load <= 0:
+            return 0
+        balance = self._scaled_uncommitted(self.commitments, self.as_of_ms)
+        return self.as_of_ms + max(0, _divide_up(balance, open_ended_load))
+
+    @property
+    def open_ended_load(self) -> int:
+        """The load of the allocations that have committed nothing. Only they lower the uncommitted balance."""
+        totals = self.commitments
+        return self._exact_load - (totals.short_rate + totals.long_rate if totals else 0)
+
+    def _scaled_uncommitted(self, totals: Commitments, at_ms: int) -> int:
+        balance = self.remaining_at(self.as_of_ms) * self._scale - self.fraction
+        balance -= self._exact_load * (at_ms - self.as_of_ms)
+        return balance - totals.in_period(at_ms, self.ends_ms)
+
+    @property
+    def _scale(self) -> int:
+        return SCALED_PER_PICO if self.budget.kind == COST else 1
+
+    @property
+    def _exact_load(self) -> int:
+        return self.load if self.budget.kind == COST else self.rate
+
     def set_rate(self, rate: int, now_ms: int) -> None:
         """Accrue spending up to `now_ms`, then switch to the new rate."""
         if self.ends_ms <= now_ms:  # An idle account has no renewal timer, so it catches up here.
             assert self.idle, "an expired period must be renewed before its rate changes"
             self.ends_ms = period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
-        self.spent += self.rate * (now_ms - self.as_of_ms) + self.rounding_at(now_ms)
+        rounding, fraction = divmod(self._scaled_rounding(now_ms), SCALED_PER_PICO)
+        self.spent += self.rate * (now_ms - self.as_of_ms) + rounding
+        # Dropping the fraction would raise the uncommitted balance without waking the queue.
+        self.fraction = fraction if self.commitments else 0
         self.as_of_ms = now_ms
         self.rate = rate
 
     def rounding_at(self, at_ms: int) -> int:
         """Return the unit-ms that `rate_of` has rounded away since `as_of_ms`. `set_rate` adds them."""
+        return self._scaled_rounding(at_ms) // SCALED_PER_PICO
+
+    def _scaled_rounding(self, at_ms: int) -> int:
         if self.budget.kind != COST:
             return 0
-        return self.load % SCALED_PER_PICO * (at_ms - self.as_of_ms) // SCALED_PER_PICO
+        return self.fraction + self.load % SCALED_PER_PICO * (at_ms - self.as_of_ms)
 
     def is_rounding_decisive(self, at_ms: int) -> bool:
         """Return whether adding `rounding_at` would reach a threshold that is not yet reported."""
@@ -245,6 +266,12 @@ class Account:
                 lowest = threshold
         return lowest
 
+    def timer_ms(self) -> int:
+        """Return the time of the next event, or of a stop of open-ended work, or 0 if idle."""
+        due_ms = self.due_ms()
+        stop_ms = 0 if self.stopped_load else self.stop_ms()
+        return min(due_ms, stop_ms or due_ms)
+
     def due_ms(self) -> int:
         """Return the time of the next threshold or period end, or 0 if idle."""
         if self.idle:
@@ -284,6 +311,7 @@ class Account:
             self.ends_ms = period_end_ms(period, length_ms, self.ends_ms)
         if self.waivers:
             self._apply_waivers(now_ms)
+        self.fraction = 0
         self.calls = 0
         self.estimated = 0
         self.calls_since_ms = 0

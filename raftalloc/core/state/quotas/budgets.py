@@ -122,35 +122,44 @@ class Budgets:
             tracked[workflow] = accounts
             tracked.move_to_end(workflow)
             _restart_lifetimes(accounts, now_ms)
-        self._on_changed(row, workflow)
+        self.on_changed(row, workflow, now_ms)
         return has_displaced
 
     def may_displace(self, row: int, new_workflows: int) -> bool:
         """Return whether storing this many new workflows under a quota could displace another."""
         return len(self.workflows[row]) + new_workflows > WORKFLOWS_MAX
 
-    def _on_changed(self, row: int, workflow: str) -> None:
+    def review_stops(self, row: int, workflow: str, now_ms: int) -> bool:
+        """Note which accounts must preempt their open-ended work. Return whether that has changed."""
+        has_changed = False
+        for account in self.stored(row, workflow):
+            before = account.stopped_load
+            after = account.open_ended_load if 0 < account.stop_ms() <= now_ms else 0
+            account.stopped_load = after
+            has_changed |= after > before or (before > 0 and not after)
+        if has_changed:
+            self.dirty_rows[row] = None
+        self._update_deadline(row, workflow)
+        return has_changed
+
+    def on_changed(self, row: int, workflow: str, now_ms: int) -> None:
         """Reschedule the accounts' timer, and forget a workflow whose accounts are all idle."""
+        self.review_stops(row, workflow, now_ms)
         if workflow and all(account.idle for account in self.workflows[row][workflow]):
             del self.workflows[row][workflow]
-        self._update_deadline(row, workflow)
 
     def may_preempt(self, row: int) -> bool:
-        """Return whether an allocation in a subtree could be using an exhausted `PREEMPT` budget."""
-        if any(account.must_preempt for account in self.by_row.get(row, ())):
+        """Return whether an allocation in a subtree could be using a budget that must preempt it."""
+        if any(each.must_preempt or each.stopped_load for each in self.by_row.get(row, ())):
             return True
-        # The workflows are too many to check, so assume that one of them is exhausted.
-        return any(budget.at_zero == PREEMPT for budget, _ in self.workflow_budgets.get(row, ()))
+        if any(budget.at_zero == PREEMPT for budget, _ in self.workflow_budgets.get(row, ())):
+            return True
+        workflows = work.counted(self.workflows.get(row, {}).values(), 1)
+        return any(each.stopped_load for accounts in workflows for each in accounts)
 
     def recheck_exhausted(self) -> None:
         """Flag exhausted budgets after a preemption is cancelled: they may now have to preempt its victim."""
         self.dirty_rows.update((row, None) for row in self.by_row if self.may_preempt(row))
-
-    def invalidate_commitments(self) -> None:
-        """Drop each `Account.commitments` after allocations have moved between subtrees."""
-        for accounts in self.by_row.values():
-            for account in accounts:
-                account.commitments = None
 
     def set_budgets(
         self, row: int, spec: QuotaSpec, column: Callable[[str], int], now_ms: int
@@ -182,7 +191,7 @@ class Budgets:
             tracked[workflow] = _carry_over(tracked[workflow], self.workflow_budgets[row], now_ms)
             if was_running:  # A new lifetime budget must not expire while the allocations run.
                 _restart_lifetimes(tracked[workflow], now_ms)
-            self._on_changed(row, workflow)
+            self.on_changed(row, workflow, now_ms)
 
     def update_rates(self, row: int, used: Callable[[int, int], int], now_ms: int) -> None:
         """Set a quota's spending rates from `used(row, column)`."""
@@ -204,7 +213,7 @@ class Budgets:
         """Apply a list of waivers to each account of a quota or one of its workflows."""
         for account, account_waivers in zip(self.stored(row, workflow), waivers, strict=True):
             account.waive(account_waivers, now_ms)
-        self._update_deadline(row, workflow)
+        self.review_stops(row, workflow, now_ms)
 
     def find(self, row: int, key: tuple[str, int, int], workflow: str = "") -> Account:
         """Return the account with the given `Budget.key`."""
@@ -217,7 +226,7 @@ class Budgets:
             account.reached = event.thousandths
         else:
             account.renew(now_ms)
-        self._on_changed(row, event.workflow)
+        self.on_changed(row, event.workflow, now_ms)
         # A workflow's event can change the victims only if its budget preempts.
         if not event.workflow or account.budget.at_zero == PREEMPT:
             self.dirty_rows[row] = None
@@ -283,8 +292,8 @@ def timer_owner(subject: int | str) -> tuple[int, str]:
 
 def _earliest_due_ms(accounts: Sequence[Account]) -> int:
     if len(accounts) == 1:
-        return accounts[0].due_ms()
-    return min(filter(None, map(Account.due_ms, accounts)), default=0)
+        return accounts[0].timer_ms()
+    return min(filter(None, map(Account.timer_ms, accounts)), default=0)
 
 
 def _carry_over(
@@ -322,8 +331,10 @@ def _drop_longest_idle(tracked: OrderedDict[str, list[Account]]) -> bool:
 
 
 def _pack_account(account: Account) -> list[object]:
-    """Return five fixed values, four optional ones (`billed`) and the list of past rolling steps."""
-    billed = account.load, account.calls, account.estimated, account.calls_since_ms
+    """Return five fixed values, up to five optional ones (`billed`) and the list of past rolling steps."""
+    billed = [account.load, account.calls, account.estimated, account.calls_since_ms]
+    if account.fraction:
+        billed.append(account.fraction)
     past = [str(step) for step in account.past_steps]
     return [
         str(account.spent),
@@ -342,8 +353,9 @@ def _unpack_account(account: Account, packed: Sequence[object]) -> None:
     assert isinstance(past_steps, list), "rolling steps must be a list"
     numbers = [int(str(value)) for value in values]
     account.spent, account.as_of_ms, account.rate, account.ends_ms, account.reached = numbers[:5]
-    billed = numbers[5:] or [0, 0, 0, 0]  # They are omitted if all are zero.
+    billed = numbers[5:9] or [0, 0, 0, 0]  # They are omitted if all are zero.
     account.load, account.calls, account.estimated, account.calls_since_ms = billed
+    account.fraction = sum(numbers[9:])
     account.past_steps = tuple(int(str(step)) for step in past_steps)
 
 

@@ -54,6 +54,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, FIRST_FIT
 from raftalloc.core.model.events import AWAITING_CAPACITY, Queued
 from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.model.quotas.periods import rate_period_ms
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.scheduling.placement_spec import GANG_ANY
 from raftalloc.core.placement.demand import Demand
@@ -61,7 +62,8 @@ from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.providers import chosen_providers
-from raftalloc.core.quota import checks, commitments
+from raftalloc.core.quota import checks
+from raftalloc.core.quota.request_costs import Candidates
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
 from raftalloc.core.scheduler.reservations.draws import overruns
@@ -447,7 +449,7 @@ def _check_budgets(
     rates = tuple(
         (column, amount)
         for column, amount in demand.parts
-        if commitments.applies(state, state.kinds.names[column])
+        if state.rules.budget_commitments and rate_period_ms(state.kinds.names[column])
     )
     others = tuple(part for part in demand.parts if checks_all and part not in rates)
     # The draw's end, or 0 if it has no duration.
@@ -456,7 +458,10 @@ def _check_budgets(
         until_ms = min(reservation.until_ms, state.now_ms + queued.duration_ms)
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
     # Without a duration, a draw commits rates until the window ends. Other kinds only need a balance.
-    for parts, end_ms in ((rates, until_ms or booking.end_ms), (others, until_ms)):
+    groups = [(rates, until_ms or booking.end_ms), (others, until_ms)]
+    if until_ms and state.rules.committed_budgets:
+        groups = [(demand.parts, until_ms)]  # A cost budget pays for both.
+    for parts, end_ms in groups:
         charge = checks.Charge(
             booking.agent_type,
             queued.agent_id,
@@ -467,6 +472,7 @@ def _check_budgets(
             token=queued.terms.budget if state.rules.delegated_draws else "",
             workflow_id=queued.workflow_id,
             tenant=queued.tenant,
+            candidates=Candidates(node=state.fleet.row(booking.node_id)),
         )
         if parts and (shortfall := next(checks.check_budgets(state, charge, chain), None)):
             return checks.to_rejection(state, shortfall)

@@ -1,0 +1,134 @@
+"""Check that no budget is overspent, from the events alone and without the core's accounts.
+
+Work with a duration never overspends. Open-ended work does so by at most what it uses after its notice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from fractions import Fraction
+
+from raftalloc.core.model import events
+from raftalloc.core.model.quotas.calendars import DAY_MS
+from raftalloc.core.model.quotas.periods import COST, DAY, ROLLING
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS, Budget
+
+_NANOS_PER_CORE_HOUR = Fraction(10**9, 1_000 * 3_600_000)
+"""Converts a price of 1 to the cost of one millicore for one millisecond."""
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """A time in which an allocation has one size, payer and price. An end of 0 means that it goes on."""
+
+    quota: str
+    workflow: str
+    millicores: int
+    price: int
+    is_open_ended: bool
+    start_ms: int
+    end_ms: int = 0
+    has_notice: bool = False
+
+    def spending(self, kind: str, from_ms: int, until_ms: int) -> Fraction:
+        """Return the unit-seconds that this run spends within an interval."""
+        overlap_ms = max(0, min(self.end_ms or until_ms, until_ms) - max(self.start_ms, from_ms))
+        per_ms = self.price * _NANOS_PER_CORE_HOUR if kind == COST else Fraction(1, SECOND_MS)
+        return self.millicores * overlap_ms * per_ms
+
+
+class BudgetLedger:
+    """The runs of all allocations of cores. `prices` has the hourly price of a core on each node."""
+
+    def __init__(self, prices: Mapping[str, int]) -> None:
+        self._prices = prices
+        self._live: dict[int, Run] = {}
+        self._ended: list[Run] = []
+        self._own_quotas: dict[int, str] = {}
+        self._booking_quotas: dict[int, str] = {}
+        self._replacements: dict[int, events.Granted] = {}
+
+    def observe(self, event: events.Event, now_ms: int, *, is_open_ended: bool = False) -> None:
+        """Record an event. For a grant, `is_open_ended` says whether its request had no duration."""
+        match event:
+            case events.ReservationMade():
+                self._booking_quotas[event.reservation_id] = event.agent_type
+            case events.Granted(replaces=0):
+                self._own_quotas[event.allocation_id] = event.agent_type
+                self._live[event.allocation_id] = Run(
+                    self._booking_quotas.get(event.reservation_id, event.agent_type),
+                    event.workflow_id,
+                    dict(event.demand)["cpu"],
+                    self._prices[event.node_id],
+                    is_open_ended,
+                    now_ms,
+                )
+            case events.Granted():
+                self._own_quotas[event.allocation_id] = event.agent_type
+                self._replacements[event.replaces] = event
+            case events.Resized():
+                self._continue(event.allocation_id, now_ms, millicores=dict(event.demand)["cpu"])
+            case events.Detached(is_ending=False):
+                self._continue(
+                    event.allocation_id, now_ms, quota=self._own_quotas[event.allocation_id]
+                )
+            case events.Preempting() | events.Spared():
+                has_notice = isinstance(event, events.Preempting)
+                self._continue(event.allocation_id, now_ms, has_notice=has_notice)
+            case events.Ended():
+                self._end(event.allocation_id, now_ms)
+            case _:
+                pass
+
+    def _continue(self, allocation_id: int, now_ms: int, **changes: object) -> None:
+        if run := self._live.get(allocation_id):
+            self._ended.append(replace(run, end_ms=now_ms))
+            self._live[allocation_id] = replace(run, start_ms=now_ms, **changes)  # type: ignore[arg-type]
+
+    def _end(self, allocation_id: int, now_ms: int) -> None:
+        """End a run. The replacement of a migration is paid for from the end of its original."""
+        self._replacements = {
+            original: each
+            for original, each in self._replacements.items()
+            if each.allocation_id != allocation_id
+        }
+        run = self._live.pop(allocation_id, None)
+        if run is None:
+            return
+        self._ended.append(replace(run, end_ms=now_ms))
+        if successor := self._replacements.pop(allocation_id, None):
+            # An operator's move to a dearer node is not checked against budgets.
+            price = min(run.price, self._prices[successor.node_id])
+            self._live[successor.allocation_id] = replace(run, start_ms=now_ms, price=price)
+
+    def check(self, quotas: Iterable[str], budget: Budget, now_ms: int, workflow: str = "") -> None:
+        """Raise AssertionError if the work of some quotas has overspent a budget in any period."""
+        runs = [
+            each
+            for each in (*self._ended, *self._live.values())
+            if each.quota in quotas and workflow in ("", each.workflow)
+        ]
+        counted = [each for each in runs if not (each.is_open_ended and each.has_notice)]
+        open_ended = [each for each in runs if each.is_open_ended]
+        for from_ms, until_ms in _periods(budget, runs, now_ms):
+            spent = sum(each.spending(budget.kind, from_ms, until_ms) for each in counted)
+            # A notice comes at the next whole millisecond.
+            late = sum(
+                each.spending(budget.kind, each.start_ms, each.start_ms + 1) for each in open_ended
+            )
+            assert spent <= budget.amount + late, (
+                f"{float(spent)} spent of {budget} from {from_ms} to {until_ms} {workflow}"
+            )
+
+
+def _periods(budget: Budget, runs: list[Run], now_ms: int) -> Iterator[tuple[int, int]]:
+    """Yield the periods, or the rolling windows in which spending can peak."""
+    if budget.period == ROLLING:
+        ends = {each.end_ms or now_ms for each in runs}
+        ends |= {min(now_ms, each.start_ms + budget.length_ms) for each in runs}
+        yield from ((end_ms - budget.length_ms, end_ms) for end_ms in sorted(ends))
+        return
+    assert budget.period == DAY
+    for start_ms in range(0, now_ms, DAY_MS):
+        yield start_ms, min(start_ms + DAY_MS, now_ms)
