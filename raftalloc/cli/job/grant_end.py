@@ -122,7 +122,7 @@ class GrantEnds:
 
     def _to_loop_time(self, moment: datetime) -> float:
         # The handle compares the clocks at each renewal, and never errs on the late side.
-        measured_s = self._tracker.known_end._clock_offset_s
+        measured_s = self._tracker.known_end.clock_offset_s
         if math.isfinite(measured_s):
             self._clock_offset_s = measured_s
         return self._clock_offset_s + moment.timestamp()

@@ -29,7 +29,7 @@ class KnownEnd:
         """`ask` returns once the cluster has answered. `on_change` is called when `is_unconfirmed` changes."""
         self._ask = ask
         self._on_change = on_change
-        self._clock_offset_s = math.inf
+        self.clock_offset_s = math.inf
         """The loop's time minus the cluster's, or infinity until a lease has shown it."""
         self._end_ms = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -49,7 +49,7 @@ class KnownEnd:
         earliest_ms = 0 if message.replaces_id else message.expires_ms - message.lease_ttl_ms
         offset_s = leased_at - max(message.granted_ms, earliest_ms) / 1000
         is_exact = message.expires_ms != message.ends_ms and not message.replaces_id
-        self._clock_offset_s = offset_s if is_exact else min(offset_s, self._clock_offset_s)
+        self.clock_offset_s = offset_s if is_exact else min(offset_s, self.clock_offset_s)
 
     def watch(self, message: types_pb2.Allocation) -> None:
         """Apply the latest state of the allocation."""
@@ -58,14 +58,14 @@ class KnownEnd:
             return
         self._cancel()
         self._end_ms = end_ms
-        if end_ms and math.isfinite(self._clock_offset_s):
-            ask_at = self._clock_offset_s + end_ms / 1000 + ASK_AFTER_S
+        if end_ms and math.isfinite(self.clock_offset_s):
+            ask_at = self.clock_offset_s + end_ms / 1000 + ASK_AFTER_S
             ask_at = max(ask_at, self._asks_from)
             self._timer = asyncio.get_running_loop().call_at(ask_at, self._start_asking)
         self._set_unconfirmed(False)
 
     def stop(self) -> None:
-        self._clock_offset_s = math.inf
+        self.clock_offset_s = math.inf
         self._cancel()
 
     def _cancel(self) -> None:

@@ -1,7 +1,7 @@
 """Log one line when a peer is lost, when it returns, and when the leader changes.
 
 A replica announces its shutdown or leadership transfer, so that its peers can give the cause and
-need not warn. Releases before 0.7 announce nothing.
+need not warn.
 """
 
 from __future__ import annotations

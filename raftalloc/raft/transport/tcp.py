@@ -237,7 +237,7 @@ class TcpTransport(Transport):
                 return "revoked"
         if hello["to"] != self.replica_id or connection.dialled not in ("", hello["from"]):
             return "other_name"
-        # An empty replica is in term 0 and may join anything. Older releases send no term.
+        # An empty replica is in term 0 and may join anything.
         terms = self._term(), hello.get("term", 1)
         if min(terms) and max(terms) - min(terms) > TERM_DISTANCE_MAX:
             return "other_restore"

@@ -119,7 +119,7 @@ class Forwarder:
         call: Call,
         metadata: list[tuple[str, str]],
     ) -> Result | None:
-        """Return None if the call needs its own RPC, as batches and older leaders do."""
+        """Return None if the call needs its own RPC, as batches do."""
         if not (is_multiplexed(rpc.path) and call.timeout_seconds) or STREAM in call.metadata:
             return None
         if len(data) > BULK_BYTES_MIN and not rpc.long_poll:
@@ -157,12 +157,9 @@ class Forwarder:
         return await self._check_health(address, "", seconds) is grpc.StatusCode.OK
 
     async def answers_as(self, replica_id: str, address: str, seconds: float) -> bool:
-        """Like `answers`, but False for another replica. A release before 0.7 passes for any."""
+        """Like `answers`, but False for another replica."""
         code = await self._check_health(address, REPLICA_SERVICE + replica_id, seconds)
-        if code is not grpc.StatusCode.NOT_FOUND:
-            return code is grpc.StatusCode.OK
-        code = await self._check_health(address, REPLICA_SERVICE, seconds)
-        return code is grpc.StatusCode.NOT_FOUND
+        return code is grpc.StatusCode.OK
 
     async def _check_health(self, address: str, service: str, seconds: float) -> grpc.StatusCode:
         request = HealthCheckRequest(service=service).SerializeToString()

@@ -58,7 +58,6 @@ def initial_queue(config: Config) -> commands.SetQueue:
         reset=_RESETS.get(queue.reset, commands.UNCHANGED),
         past_weight=queue.past_weight,
         reclaim=_RECLAIMS[queue.reclaim],
-        # An explicit 0 would make the command require rules version 2.
         cpu_threshold=queue.cpu_threshold or commands.UNCHANGED,
         memory_threshold=queue.memory_threshold or commands.UNCHANGED,
         lost_timeout_ms=queue.lost_timeout_ms or commands.UNCHANGED,

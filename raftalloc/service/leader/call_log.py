@@ -1,7 +1,7 @@
 """Write denials, disclosures and replica changes to the log, from any replica, at a bounded rate.
 
 A replica sends one report a second at most. Repeated calls share a record, which counts them. While
-there is no leader, or the cluster uses rules version 1, the records wait in memory.
+there is no leader, the records wait in memory.
 
 A follower sends `calls_report` (`id`, `entry`) to the leader until it answers `calls_recorded` (`id`).
 Delivery is at least once: a change of leader can repeat a report.
