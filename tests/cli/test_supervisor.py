@@ -42,7 +42,7 @@ def supervise(monkeypatch):
         result.killed_at = result.now
 
     def run(*, survives_outage=False, offset_s=math.inf, move=None, **fields):
-        known_end = SimpleNamespace(_clock_offset_s=offset_s - GRANT.timestamp())
+        known_end = SimpleNamespace(clock_offset_s=offset_s - GRANT.timestamp())
         allocation = SimpleNamespace(
             id=1,
             granted_at=GRANT,

@@ -111,8 +111,8 @@ def test_dns_failure_is_no_outage_while_connected(run, monkeypatch, hangs, is_co
 
 @pytest.mark.parametrize(
     ("identity", "is_accepted"),
-    [("n2", True), ("n1", False), ("", True)],
-    ids=["same", "another", "0.6.0"],
+    [("n2", True), ("n1", False), ("", False)],
+    ids=["same", "another", "no replica"],
 )
 def test_another_replica_does_not_answer_for_a_learner(run, identity, is_accepted):
     async def scenario():
