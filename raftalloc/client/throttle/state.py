@@ -118,6 +118,9 @@ class LimiterState:
         self._fallback = Fallback()
         self._feedback = Feedback()
         self._probe = DrawRequest.PROBE_UNSPECIFIED
+        self._probe_number = (
+            0  # Of the latest probe. Earlier ones may still run after they expired.
+        )
         self._stopped: RaftallocError | None = None
 
         self._outstanding: _TokenRequest | None = None
@@ -246,7 +249,9 @@ class LimiterState:
         ):
             self._refusal = None  # A refund may be enough for the next call.
 
-        is_urgent = source.is_probe and source.epoch == self._hold.epoch
+        # An expired probe without a result must not give back the place of its successor.
+        ends_probe = source.probe_number == self._probe_number or outcome in _PROBE_RESULTS
+        is_urgent = source.probe_number > 0 and source.epoch == self._hold.epoch and ends_probe
         if is_urgent:
             self._probe = _PROBE_RESULTS.get(outcome, DrawRequest.PROBE_UNSPECIFIED)
             outcome = CallOutcome.UNKNOWN if self._probe else outcome
@@ -571,13 +576,14 @@ class LimiterState:
 
     def _prepay(self, source: Source, cost: Cost) -> Source:
         self._hold.prepaid = costs.add(self._hold.prepaid, cost)
-        return Source(source.epoch, source.is_probe, source.is_fallback, is_prepaid=True)
+        return Source(source.epoch, source.probe_number, source.is_fallback, is_prepaid=True)
 
     def _admit_probe(self, now: float) -> None:
         head = self._queue.head
         if head is not None and self.meter.allows(head.bill) and self._hold.spend(head.cost, now):
             self._probe = DrawRequest.PROBE_RUNNING
-            self._admit_waiter(head, Source(self._hold.epoch, is_probe=True), now)
+            self._probe_number += 1
+            self._admit_waiter(head, Source(self._hold.epoch, self._probe_number), now)
         self._halt(math.inf)
 
     def _update_halts(self, now: float) -> None:

@@ -21,7 +21,7 @@ class Source:
     """The origin of an admitted call's tokens: the hold in one epoch, or the fallback rate."""
 
     epoch: int = 0
-    is_probe: bool = False
+    probe_number: int = 0  # 0 for an ordinary call.
     is_fallback: bool = False
     is_prepaid: bool = False
 

@@ -167,7 +167,7 @@ def _shift_throttle(state: State, step_ms: int) -> None:
             provider.put_limit(shifted)
         for holder in work.counted(provider.holders.values(), 15):
             times = _later(holder, step_ms, "expires_ms", "claim_until_ms", "fallback_until_ms")
-            times |= _later(holder, step_ms, "asleep_since_ms", "deadline_ms")
+            times |= _later(holder, step_ms, "asleep_since_ms", "deadline_ms", "probe_until_ms")
             state.throttle.put_holder(replace(holder, **times))
     state.throttle.rebuild_deadlines()
 

@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 RULES_REMEDY: Final = "upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold"
 ADDED_COMMANDS: Final[tuple[type[Command], ...]] = ()
-ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {}
+ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
+    throttle.DrawRate: ("caller.is_type_explicit",),
+    throttle.AcquirePermit: ("caller.is_type_explicit",),
+    throttle.SettlePermit: ("caller.is_type_explicit",),
+}
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 
 

@@ -39,7 +39,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import advance_meter
 from raftalloc.core.throttle import budgets
 from raftalloc.core.throttle.budget_queue import BudgetQueue
-from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route
+from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route, unbudgeted_type
 
 
 def new_meter(route: Route, holder: str = "", principal: str = "") -> CallsBilled:
@@ -200,6 +200,9 @@ class FundedCalls:
         # Extra tokens without requests count as one call.
         self._extra_calls = max(1, _calls(extra))
         self._payer = new_meter(route, principal=principal)
+        if route.escapes_budgets and budgets.is_priced(state, self._payer):
+            self.rejection = unbudgeted_type(route.agent_type)
+            return
         self._queue = BudgetQueue(state, route, holder, now_ms)
         funding = budgets.fund(
             state,

@@ -99,6 +99,13 @@ def has_cost_budget(state: State, meter: CallsBilled) -> bool:
     )
 
 
+def is_priced(state: State, meter: CallsBilled) -> bool:
+    """Return whether a holder's calls cost money."""
+    table = state.budgets.prices
+    prices = table.with_costed(meter.name, meter.model, table.of_model(meter.name, meter.model))
+    return any(prices.values())
+
+
 def list_balances(state: State, meter: CallsBilled) -> Iterator[tuple[str, int, Weights]]:
     """Yield a key, the unheld balance and the weights of each budget that can reject a holder's calls."""
     for quota, workflow, account, weights in _hard_accounts(state, meter):

@@ -51,6 +51,7 @@ class Route:
         scopes: The limits that apply, narrowest first.
         rank: Its class in the fair queue, highest first: its priority, or `ALLOCATION_RANK`.
         agent_type: The caller's agent type, or its allocation's quota.
+        escapes_budgets: Whether it named a type without a quota, and so may make no priced call.
     """
 
     provider: Provider
@@ -60,6 +61,7 @@ class Route:
     agent_type: str = ""
     workflow: str = ""
     model: str = ""
+    escapes_budgets: bool = False
 
     def limits(self, state: State, now_ms: int) -> list[Limit]:
         """Return the state of each scope, refilled up to `now_ms`."""
@@ -105,6 +107,9 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         return rejection
     if not scopes and _has_only_budget(state, provider, caller, principal):
         scopes = [throttle.PROVIDER_SCOPE]  # It has no buckets.
+    escapes_budgets = _escapes_budgets(state, caller)
+    if not scopes and escapes_budgets and not provider.configured:
+        return unbudgeted_type(caller.agent_type)  # The type that was meant may need no limit.
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     # The rate that is granted to allocations is kept from callers without one.
@@ -118,7 +123,26 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         caller.agent_type,
         workflow=caller.workflow_id,
         model=caller.model,
+        escapes_budgets=escapes_budgets,
     )
+
+
+def _escapes_budgets(state: State, caller: Caller) -> bool:
+    """Return whether a caller names a type without a quota, and cost budgets cover only others."""
+    cost_rows = state.budgets.cost_rows
+    if not (state.rules.known_payers and caller.is_type_explicit and cost_rows):
+        return False
+    quotas = state.quotas
+    row = quotas.row(caller.agent_type)
+    if row >= 0 and not quotas.implicit[row]:
+        return False
+    return not any(
+        each in cost_rows for each in quotas.chain(quotas.charged_row(caller.agent_type))
+    )
+
+
+def unbudgeted_type(agent_type: str) -> Rejection:
+    return Rejection(rejections.UNKNOWN_QUOTA, "agent_type.unbudgeted", agent_type)
 
 
 def _has_only_budget(state: State, provider: Provider, caller: Caller, principal: str) -> bool:

@@ -4,7 +4,8 @@ A circuit is stopped by a pause after a 429, by a block after a billing error, o
 `check` tells whether a call may go. `containment` decides which circuit an error stops.
 
 A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
-probes. It closes once enough of them have succeeded, and opens again if one fails.
+probes. It closes once enough of them have succeeded, and opens again if one fails. A probe that
+takes as long as `open_ms` makes way for another, since it may hang. Its result still counts.
 
 AIMD adapts the provider's rate to 429s. All the 429s of one *episode* cause a single cut, and the
 rate never falls below `min_percent`. For example, with the defaults a 429 halves the rate. Once its
@@ -35,6 +36,7 @@ from raftalloc.core.model.throttling.throttle_events import (
     HealthEvent,
     ProviderResumed,
     RateAdapted,
+    RateDrawn,
 )
 from raftalloc.core.state.throttle.limits import Health, Provider
 from raftalloc.core.throttle import pace
@@ -62,15 +64,30 @@ def check(member: Membership, holder: str, now_ms: int, *, may_probe: bool) -> T
     probes_needed = member.provider.spec().breaker.probes if may_probe else 0
     stops = []
     for circuit, health in member.healths():
-        if stop := _check_circuit(health, holder, probes_needed, now_ms):
+        others = (member.provider.holders[other] for other in health.probers if other != holder)
+        other_probes = sum(has_current_probe(other, now_ms) for other in others)
+        if stop := _check_circuit(health, other_probes, probes_needed, now_ms):
             stops.append(replace(stop, scope=circuit.label))
     return max(
         stops, key=lambda stop: (_SEVERITY.index(stop.reason), stop.retry_after_ms), default=None
     )
 
 
+def has_current_probe(record: RateDrawn, now_ms: int) -> bool:
+    """Return whether a holder runs a probe that has not expired."""
+    return record.probe and not 0 < record.probe_until_ms <= now_ms
+
+
+def probe_expiry_ms(member: Membership, now_ms: int) -> int:
+    """Return when a probe that starts now expires, or 0 if it never does."""
+    if not member.state.rules.expiring_probes:
+        return 0
+    tests_breaker = any(health.breaker == HALF_OPEN for _, health in member.healths())
+    return now_ms + (member.provider.spec().breaker.open_ms if tests_breaker else throttle.PROBE_MS)
+
+
 def _check_circuit(
-    health: Health, holder: str, probes_needed: int, now_ms: int
+    health: Health, other_probes: int, probes_needed: int, now_ms: int
 ) -> Throttled | None:
     """Return why one circuit stops a call, if it does.
 
@@ -78,7 +95,6 @@ def _check_circuit(
     """
     if not health.is_stopped(now_ms):
         return None
-    other_probes = sum(other != holder for other in health.probers)
     # A block or a long pause admits one probe at a time, from `health.probe_ms` on. That time is 0 for
     # a short pause, which is never probed.
     is_probe = probes_needed > 0 and not other_probes and health.is_probe_due(now_ms)

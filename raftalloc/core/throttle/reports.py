@@ -61,6 +61,10 @@ def report_token_request(
     # `previous.probe` says that the holder was granted a probe, and `command.probe` how it is going.
     has_probe_ended = previous and previous.probe and command.probe != throttle.PROBE_RUNNING
     probed_circuits = _probed_by(membership, holder) if has_probe_ended else []
+    is_late_success = command.probe == throttle.PROBE_SUCCEEDED and not probed_circuits
+    if is_late_success and state.rules.expiring_probes:
+        # After an expiry a limiter runs several probes, and the first result took it off the lists.
+        probed_circuits = membership.awaiting_probe(now_ms)
     probe_result = command.probe if probed_circuits else NO_PROBE
     report = Report(membership, principal, command.feedback, probe_result, probed_circuits, now_ms)
     yield from apply_report(state, report)

@@ -79,7 +79,8 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     shortest_wait_ms = earliest_ms(limits, need) if record.deadline_ms else 0
     member = Membership.of(state, route, record)
     # As in a token request, a holder whose probe is still running may not start another.
-    if blocked := health.check(member, record.holder, now_ms, may_probe=not record.probe):
+    may_probe = not health.has_current_probe(record, now_ms)
+    if blocked := health.check(member, record.holder, now_ms, may_probe=may_probe):
         wait_ms = blocked.retry_after_ms if _sleeps_through(route.provider, record, blocked) else 0
         shortest_wait_ms = max(shortest_wait_ms, wait_ms)
     elif record.awaited_budget:

@@ -376,9 +376,12 @@ def _renew(
         expires_ms += -expires_ms % 1_000
     # A probe continues only if the client still runs it, and its circuit still awaits the result.
     is_probing = False
+    probe_until_ms = 0
     if command.probe == throttle.PROBE_RUNNING and previous is not None:
         member = Membership.of(state, recorded_route(provider, previous), previous)
         is_probing = member.is_prober(command.holder)
+        if is_probing:  # One that began under older rules has no expiry yet.
+            probe_until_ms = previous.probe_until_ms or health.probe_expiry_ms(member, now_ms)
     return RateDrawn(
         provider.name,
         command.holder,
@@ -394,6 +397,7 @@ def _renew(
         keeps_fallback=command.fallback,
         fresh=previous is None,
         probe=is_probing,
+        probe_until_ms=probe_until_ms,
         agent_type=previous.agent_type if previous else "",
         workflow=previous.workflow if previous else "",
         model=command.caller.model,
@@ -433,7 +437,7 @@ def _extend(
         tag = team_clock(route)  # A tag means nothing in another team.
     would_probe = bool(member.awaiting_probe(now_ms))
     # A probe must be a real call, not a token request in advance, and a holder runs only one at a time.
-    may_probe = bool(need) and not record.probe
+    may_probe = bool(need) and not health.has_current_probe(record, now_ms)
     blocked = health.check(member, record.holder, now_ms, may_probe=may_probe)
     blocked = blocked or funded.blocked
     want = funded.want
@@ -483,13 +487,14 @@ def _extend(
         retry_after_ms=throttled.retry_after_ms,
         limiting_scope=throttled.scope,
         limiting_dimension=throttled.dimension,
-        probe=record.probe or (would_probe and bool(turn.granted)),
         model=route.model,
         sleeps_for=need if turn.sleeps else (),
         asleep_since_ms=now_ms if turn.sleeps else 0,
         deadline_ms=deadline_ms if turn.sleeps else 0,
         earliest_ms=soonest_ms,
     )
+    if would_probe and turn.granted:
+        record = amended(record, probe=True, probe_until_ms=health.probe_expiry_ms(member, now_ms))
     return record if would_time_out else funded.with_place(record)
 
 

@@ -120,11 +120,13 @@ class ThrottleReads:
         )
 
     def _match_payer(self, caller: Caller, message: pb.ThrottleCaller, call: Call) -> Caller:
-        """Like `_match`, but keep an anonymous caller out of `default` if unknown types are rejected."""
-        caller = self._match(caller, message, call)
-        if caller.agent_type != DEFAULT or message.agent_type or caller.agent_id:
-            return caller
+        """Like `_match`, but also tell the core whether the caller named a type, or nothing at all."""
         state = self._engine.state
+        if message.agent_type:
+            return replace(caller, is_type_explicit=True) if state.rules.known_payers else caller
+        caller = self._match(caller, message, call)
+        if caller.agent_type != DEFAULT or caller.agent_id:
+            return caller
         needs_quota = state.quotas.rejects_unknown()
         has_quota = caller.allocation_id or call.scope.confined_to
         return replace(caller, agent_type="") if needs_quota and not has_quota else caller

@@ -21,6 +21,8 @@ SLOTS: Final = "concurrency"
 PROVIDER_SCOPE: Final = ""
 UNRESERVED_SCOPE: Final = "unreserved"
 """Callers without an allocation, who share the rate that allocations leave over."""
+CAPACITY_SCOPE: Final = "capacity"
+"""Callers under any allocation, who share the provider's registered capacity."""
 QUOTA_PREFIX: Final = "quota:"
 AGENT_PREFIX: Final = "agent:"
 ALLOCATION_PREFIX: Final = "allocation:"
@@ -260,7 +262,10 @@ NO_LIMIT_SPEC: Final = LimitSpec()
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """See `ThrottleCaller` in throttle.proto. With an allocation, `name` may be empty."""
+    """See `ThrottleCaller` in throttle.proto. With an allocation, `name` may be empty.
+
+    The leader sets `is_type_explicit` unless it derived `agent_type`.
+    """
 
     name: str
     agent_id: str
@@ -269,6 +274,7 @@ class Caller:
     allocation_id: int = 0
     model: str = ""
     workflow_id: str = ""
+    is_type_explicit: bool = False
 
 
 NO_CALLER: Final = Caller("", "", "", 0)

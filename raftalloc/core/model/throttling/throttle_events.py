@@ -99,6 +99,8 @@ class RateDrawn:
         awaited_bill: The estimate that must fit the budgets for its next call to start.
         budget_claim: The part of that budget, in unit-ms, that later callers of equal rank must leave.
         budget_since_ms: Time when it began to wait for a budget.
+        probe_until_ms: Time from which its probe makes way for another, or 0 if never.
+        held_rate: Whether it uses an allocation's rate without having named the allocation.
     """
 
     name: str
@@ -143,6 +145,8 @@ class RateDrawn:
     awaited_bill: Vector = ()
     budget_claim: int = 0
     budget_since_ms: int = 0
+    probe_until_ms: int = 0
+    held_rate: bool = False
 
 
 _POSITIONS: Final = {field.name: position for position, field in enumerate(fields(RateDrawn))}

@@ -19,6 +19,7 @@ from raftalloc.core.model.accounting.pricing import PriceTable
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.model.quotas.periods import (
+    COST,
     LIFETIME,
     WORKFLOW_IDLE_MS,
     period_end_ms,
@@ -49,16 +50,26 @@ class Budgets:
 
     Attributes:
         by_row: The accounts of each quota that has budgets or workflow budgets.
+        cost_rows: Derived: the quotas with a cost budget, of their own or for workflows.
         workflow_budgets: Each quota's workflow budgets, with their kind columns.
         workflows: Accounts by quota row and workflow, least recently charged first.
         prices: The prices that budgets are charged at.
         deadlines: One timer per quota or workflow, for its next threshold or renewal.
     """
 
-    __slots__ = ("by_row", "deadlines", "dirty_rows", "prices", "workflow_budgets", "workflows")
+    __slots__ = (
+        "by_row",
+        "cost_rows",
+        "deadlines",
+        "dirty_rows",
+        "prices",
+        "workflow_budgets",
+        "workflows",
+    )
 
     def __init__(self) -> None:
         self.by_row: dict[int, list[Account]] = {}
+        self.cost_rows: dict[int, None] = {}
         self.workflow_budgets: dict[int, list[tuple[Budget, int]]] = {}
         self.workflows: dict[int, OrderedDict[str, list[Account]]] = {}
         self.prices = PriceTable(NO_PRICES, 0)
@@ -171,6 +182,9 @@ class Budgets:
         old_accounts = self.by_row.pop(row, [])
         tracked = self.workflows.pop(row, OrderedDict())
         old_workflow_budgets = self.workflow_budgets.pop(row, [])
+        self.cost_rows.pop(row, None)
+        if any(budget.kind == COST for budget in spec.budgets + spec.workflow_budgets):
+            self.cost_rows[row] = None
         if spec.budgets or spec.workflow_budgets:
             budgets = [(budget, column(budget.kind)) for budget in spec.budgets]
             self.by_row[row] = _carry_over(old_accounts, budgets, now_ms)

@@ -109,6 +109,11 @@ SPECS: Final = (
                 "agent type {subject} has no quota, and this cluster requires one",
             ),
             Variant(
+                "agent_type.unbudgeted",
+                "agent type {subject} has no quota, so its calls would escape every cost budget",
+                "correct agent_type, or create the quota with `raftalloc quota set`",
+            ),
+            Variant(
                 "agent_type.missing",
                 "the caller names no agent or agent type, and this cluster requires a quota",
                 "set agent_type to the quota that pays for the call",
@@ -163,13 +168,13 @@ SPECS: Final = (
                 "usage",
                 "not enough {kind} budget in quota {subject}: the call needs {asked_time}, and "
                 "{left_time} of {budget_time} is left",
-                "raise the budget with `raftalloc quota update --budget`",
+                "raise the budget with `raftalloc quota set --budget`",
             ),
             Variant(
                 "caller.workflow_id",
                 "not enough {kind} budget for this workflow in quota {subject}: the call needs "
                 "{asked_time}, and {left_time} of {budget_time} is left",
-                "stop the workflow, or raise its cap with `raftalloc quota update --workflow-budget`",
+                "stop the workflow, or raise its cap with `raftalloc quota set --workflow-budget`",
             ),
             Variant(
                 "terms.budget_token",
