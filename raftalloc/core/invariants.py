@@ -36,7 +36,7 @@ from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
-from raftalloc.core.throttle.invariants import check_throttle
+from raftalloc.core.throttle.invariants import check_rate_holders, check_throttle
 
 Sums = dict[tuple[int, int], int]
 _ROW_COST = 10
@@ -66,6 +66,7 @@ def check(state: State) -> list[str]:
         *_check_migrations(state),
         *_check_drains_and_load(state),
         *check_throttle(state.throttle),
+        *check_rate_holders(state),
         *check_access(state),
         *_check_deadlines(state),
         *_check_caches(state),

@@ -30,6 +30,7 @@ from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
+from raftalloc.core.throttle.grants import is_rate, update_index
 
 _GRANTED = EVENTS.type_ids[Granted]
 _ENDED = EVENTS.type_ids[Ended]
@@ -239,6 +240,8 @@ def finish_releases(
             state.quotas.mark_used(agent_type, state.now_ms)
     if state.templates.watched:
         _count_watched(state, strings, workflows, types, state.strings.text, -1)
+    if index := state.throttle.rate_holders:
+        update_index(state, [each for each in ids.tolist() if each in index.owners])
     state.strings.release_all(names.reshape(-1))
     if np.count_nonzero(optional):
         state.strings.release_all(optional[optional != 0])
@@ -297,6 +300,9 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
     tokens = np.arange(state.token + 1 - count, state.token + 1)
     if state.templates.watched:
         _count_watched(state, strings, workflows, types, strings.table.__getitem__, +1)
+    if state.throttle.rate_holders:
+        ids_by_part = ids.repeat(np.diff(inputs.starts))
+        update_index(state, ids_by_part[is_rate(state, inputs.kinds)].tolist())
     if state.pools.idle:
         state.pools.mark_used(state.fleet.ids_for_rows(np.unique(outputs.nodes).tolist()))
     lengths, kinds, _ = allocate.streams["demand"]

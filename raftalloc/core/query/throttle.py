@@ -31,6 +31,7 @@ from raftalloc.core.throttle.circuits import Membership, quota_chain
 from raftalloc.core.throttle.copies import most_used
 from raftalloc.core.throttle.fair_queue import FairQueue
 from raftalloc.core.throttle.grants import reserved_rate
+from raftalloc.core.throttle.held_rates import choose_route
 from raftalloc.core.throttle.tallies import is_succeeding
 
 _MESSAGES: Final = {
@@ -198,8 +199,10 @@ def explain(
     route = find_route(state, name, caller, principal)
     if isinstance(route, Rejection):
         return route
+    call = AcquirePermit(caller, "", cost)
+    route = choose_route(state, route, call, principal, now_ms)
     limits = route.limits(state, now_ms)
-    funded = FundedCalls(state, route, AcquirePermit(caller, "", cost), principal, now_ms)
+    funded = FundedCalls(state, route, call, principal, now_ms)
     if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
     throttled = (

@@ -15,6 +15,7 @@ and docs/internals/glossary.md defines the terms.
     sleepers        when a waiting holder should request tokens again
     retries         token requests that need no log entry
     grants          rates reserved for allocations
+    held_rates      which rate serves an agent that has allocations
     fallback        rates set aside for outages
     billing         the bills of calls
     budgets         the calls that budgets can pay for

@@ -249,6 +249,8 @@ class FundedCalls:
         payer = self._payer
         # Estimates that one payer was charged for must not be refunded to another.
         is_same_payer = _payer_of(meter) == _payer_of(payer)
+        if not self._state.rules.held_rates:  # With it, one payer moves on and off its allocations.
+            is_same_payer &= meter.allocated == payer.allocated
         # The meter passes to this token request's payer, and keeps its totals.
         yield replace(
             payer,
@@ -316,7 +318,7 @@ def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
 
 
 def _payer_of(meter: CallsBilled) -> tuple[object, ...]:
-    return meter.model, meter.agent, meter.agent_type, meter.workflow, meter.allocated
+    return meter.model, meter.agent, meter.agent_type, meter.workflow
 
 
 def _calls(cost: Vector) -> int:

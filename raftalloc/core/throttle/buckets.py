@@ -6,10 +6,11 @@ chosen so that the level gains exactly `rate` per millisecond.
 Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they
 depend on the configuration, the set-aside that is leased to clients for outages (`fallback`), an
 AIMD cut after 429 responses (`health`) and the allocations. So each read builds the buckets afresh,
-and gives each its stored level plus the refill since then. There are four kinds:
+and gives each its stored level plus the refill since then. There are five kinds:
 
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
+    capacity    the provider's registered rate, for the calls under all allocations together
     unreserved  the provider's request rate less that of all allocations, for the other callers
     slowed      after 429s, a pace (`pace`), and for a model a percentage of the provider's rates
 
@@ -25,11 +26,14 @@ of the dimension `SLOTS`, in which each running call is held.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttling.throttle import (
     ALLOCATION_PREFIX,
+    CAPACITY_SCOPE,
     COPY_PREFIXES,
+    COST_MAX,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
     REQUESTS,
@@ -48,7 +52,10 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.buckets import MILLI, RETIRED_MAX, Bucket, Limit
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import fallback
-from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
+from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, registered_rate, reserved_rate
+
+_SHARE_PREFIXES: Final = (ALLOCATION_PREFIX, CAPACITY_SCOPE, UNRESERVED_SCOPE)
+"""The limits among which the holder of a rate moves; see `held_rates`."""
 
 
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
@@ -65,7 +72,13 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
         return limit._replace(updated_ms=now_ms, buckets=buckets)
     if scope.startswith(ALLOCATION_PREFIX):
         allocation_id = int(scope.removeprefix(ALLOCATION_PREFIX))
-        return _refill(limit, _allocation_buckets(state, provider, allocation_id), now_ms)
+        granted = granted_rates(state, allocation_id).get(provider.name, 0)
+        return _refill(limit, _allocation_buckets(provider, granted), now_ms)
+    if scope == CAPACITY_SCOPE:
+        # A supplier can shrink below what it has granted. The cap keeps the level within 64 bits.
+        registered = min(registered_rate(state, provider.name), COST_MAX)
+        capacity = max(registered, reserved_rate(state, provider.name))
+        return _refill(limit, _allocation_buckets(provider, capacity), now_ms)
     if scope.startswith(SLOWED_PREFIXES):
         return _refill(limit, _slowed_buckets(provider, Circuit.from_label(scope)), now_ms)
     return _refill_configured(provider, limit, now_ms)  # It was deleted.
@@ -216,8 +229,10 @@ def renew_hold(limit: Limit, previous: RateDrawn | None, record: RateDrawn) -> L
     if previous and limit.scope in previous.scopes:
         return settle_hold(limit, previous, record, record.charged)
     is_limiter = record.sequence != 0
-    if previous and is_limiter and limit.scope.startswith(SLOWED_PREFIXES):
-        # Its earlier grant predates the cut, so neither the used nor the kept part counts against it.
+    holds_rate = record.held_rate or (previous is not None and previous.held_rate)
+    has_changed_share = holds_rate and limit.scope.startswith(_SHARE_PREFIXES)
+    if previous and is_limiter and (has_changed_share or limit.scope.startswith(SLOWED_PREFIXES)):
+        # Its earlier grant came from another share or predates the cut, so no part of it counts here.
         kept = dict(subtract_costs(record.held, record.granted))
         buckets = tuple(bucket.charge(-kept.get(bucket.dimension, 0)) for bucket in limit.buckets)
         return settle_hold(limit._replace(buckets=buckets), None, record, ())
@@ -366,14 +381,12 @@ def _unreserved_buckets(
     return tuple(buckets)
 
 
-def _allocation_buckets(state: State, provider: Provider, allocation_id: int) -> list[Bucket]:
-    """Build an allocation's bucket.
+def _allocation_buckets(provider: Provider, granted: int) -> list[Bucket]:
+    """Build the bucket of one allocation, or of all, for a rate in thousandths of a request per minute.
 
     Its burst is its proportional share of the provider's, up to a minute of its rate. Without a
     request limit on the provider, it is one second of its rate.
     """
-    # In thousandths of a request per minute, which is the unit of a one-minute bucket's rate.
-    granted = granted_rates(state, allocation_id).get(provider.name, 0)
     if not granted:
         return []
     # A span is the time in which one of the provider's request buckets refills its burst.

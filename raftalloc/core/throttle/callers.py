@@ -6,7 +6,7 @@ A call must pass every limit on its route. From narrowest to widest, those that 
 2. its allocation's rate, if it calls under one
 3. its agent's limit or, without one, its copy of a limit for each agent (`agent_buckets`)
 4. the limits of its quota and of each quota above
-5. the rate that allocations leave unreserved, if it has no allocation
+5. the provider's capacity if it calls under an allocation, or else the rate that those leave unreserved
 6. the provider's limit
 
 The model comes first so that a caller that waits for it holds up no call to another model. While a
@@ -18,7 +18,7 @@ Agent IDs are private to a tenant, so each tenant gets its own copy of an agent'
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.core.decide.allocations import not_live_rejection
@@ -36,10 +36,18 @@ from raftalloc.core.state.throttle.buckets import Limit
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import agent_buckets
 from raftalloc.core.throttle.buckets import current_limit, max_cost
-from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate
+from raftalloc.core.throttle.grants import (
+    PLAIN_KINDS,
+    granted_rates,
+    held_allocations,
+    list_grants,
+    reserved_rate,
+)
 
 ALLOCATION_RANK: Final = CRITICAL + 1
 """An allocation's rate is already granted, so it precedes every priority class."""
+HELD_RATES_MAX: Final = 8
+"""The most allocations of its own that one token request of an agent considers."""
 _ONE_AGENT_PREFIXES: Final = (throttle.AGENT_PREFIX, *throttle.COPY_PREFIXES)
 
 
@@ -52,6 +60,8 @@ class Route:
         rank: Its class in the fair queue, highest first: its priority, or `ALLOCATION_RANK`.
         agent_type: The caller's agent type, or its allocation's quota.
         escapes_budgets: Whether it named a type without a quota, and so may make no priced call.
+        held_rate: Whether it goes through an allocation that the caller holds, but did not name.
+        alternatives: Further such routes, among which `held_rates` chooses.
     """
 
     provider: Provider
@@ -62,6 +72,13 @@ class Route:
     workflow: str = ""
     model: str = ""
     escapes_budgets: bool = False
+    held_rate: bool = False
+    alternatives: tuple[Route, ...] = ()
+
+    @property
+    def must_poll(self) -> bool:
+        """Whether the caller holds a rate, and so may be served by another route than it waits on."""
+        return self.held_rate or bool(self.alternatives)
 
     def limits(self, state: State, now_ms: int) -> list[Limit]:
         """Return the state of each scope, refilled up to `now_ms`."""
@@ -108,23 +125,57 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     if not scopes and _has_only_budget(state, provider, caller, principal):
         scopes = [throttle.PROVIDER_SCOPE]  # It has no buckets.
     escapes_budgets = _escapes_budgets(state, caller)
-    if not scopes and escapes_budgets and not provider.configured:
+    own = Circuit(caller.agent_type, caller.agent_id, caller.model)
+
+    def route_through(limits: list[str], *, held_rate: bool) -> Route:
+        return Route(
+            provider,
+            _with_slowed(provider, limits, own),
+            caller.agent_id,
+            ALLOCATION_RANK if held_rate else caller.priority,
+            caller.agent_type,
+            workflow=caller.workflow_id,
+            model=caller.model,
+            escapes_budgets=escapes_budgets,
+            held_rate=held_rate,
+        )
+
+    is_reserved = reserved_rate(state, name) > 0
+    routes = [
+        route_through(_allocation_scopes(state, allocation_id, scopes), held_rate=True)
+        for allocation_id in (_held_rates(state, name, caller, principal) if is_reserved else ())
+    ]
+    if scopes:
+        # The rate that is granted to allocations is kept from callers without one.
+        if is_reserved and provider.spec().rates:
+            scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
+        routes.append(route_through(scopes, held_rate=False))
+    if routes:
+        *others, route = routes
+        return replace(route, alternatives=tuple(others)) if others else route
+    if escapes_budgets and not provider.configured:
         return unbudgeted_type(caller.agent_type)  # The type that was meant may need no limit.
-    if not scopes:
-        return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
-    # The rate that is granted to allocations is kept from callers without one.
-    if provider.spec().rates and reserved_rate(state, name):
-        scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
-    return Route(
-        provider,
-        _with_slowed(provider, scopes, Circuit(caller.agent_type, caller.agent_id, caller.model)),
-        caller.agent_id,
-        caller.priority,
-        caller.agent_type,
-        workflow=caller.workflow_id,
-        model=caller.model,
-        escapes_budgets=escapes_budgets,
-    )
+    return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
+
+
+def _held_rates(state: State, name: str, caller: Caller, principal: str) -> list[int]:
+    """Return the allocations whose rates a caller may use. Of many, each second has a different few."""
+    if not (state.rules.held_rates and caller.agent_id):
+        return []
+    ids = held_allocations(state, name, principal, caller.agent_id)
+    if len(ids) > HELD_RATES_MAX:
+        first = state.now_ms // 1_000 * HELD_RATES_MAX
+        ids = [ids[(first + offset) % len(ids)] for offset in range(HELD_RATES_MAX)]
+    return [each for each in ids if name in granted_rates(state, each)]
+
+
+def _allocation_scopes(state: State, allocation_id: int, configured: list[str]) -> list[str]:
+    """Add an allocation's own limit, and the one that all allocations share, to a caller's limits."""
+    scopes = [f"{throttle.ALLOCATION_PREFIX}{allocation_id}", *configured]
+    if state.rules.capacity_bounds_calls:
+        has_provider_limit = scopes[-1] == throttle.PROVIDER_SCOPE
+        scopes.insert(len(scopes) - has_provider_limit, throttle.CAPACITY_SCOPE)
+    return scopes
 
 
 def _escapes_budgets(state: State, caller: Caller) -> bool:
@@ -216,11 +267,9 @@ def _allocation_route(
     scopes = _configured_scopes(state, provider, agent, quota)
     if rejection := agent_buckets.check_room(state, provider, scopes):
         return rejection
-    own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
+    scopes = _allocation_scopes(state, allocation_id, scopes)
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
-    all_scopes = _with_slowed(
-        provider, [own_scope, *scopes], Circuit(quota, agent_id, caller.model)
-    )
+    all_scopes = _with_slowed(provider, scopes, Circuit(quota, agent_id, caller.model))
     return Route(provider, all_scopes, agent_id, ALLOCATION_RANK, quota, workflow, caller.model)
 
 

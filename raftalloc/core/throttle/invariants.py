@@ -15,11 +15,13 @@ from raftalloc.core.model.throttling.throttle import (
     add_costs,
     configured_scope,
 )
+from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.limits import Provider, Throttle
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import restore_trees, save_trees
 from raftalloc.core.throttle.buckets import occupied, stored_limit
+from raftalloc.core.throttle.grants import build_index
 
 
 def check_throttle(throttle: Throttle) -> Iterator[str]:
@@ -42,6 +44,12 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
     first = min(set_timers, default=None)
     if throttle.deadlines.first() != first:
         yield f"the rate limit timer {first} is not scheduled"
+
+
+def check_rate_holders(state: State) -> Iterator[str]:
+    index = state.throttle.rate_holders
+    if index is not None and index != build_index(state):
+        yield "the index of the holders of rates is out of date"
 
 
 def _check_holds(provider: Provider) -> Iterator[str]:

@@ -68,8 +68,8 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     """Return the expected time until a token request would change a sleeper's state, or 0 if it would now."""
     route = current_route(state, record)
     need = record.sleeps_for
-    # Wake it if a token request would now be rejected, or would queue on other limits.
-    if isinstance(route, Rejection) or route.scopes != record.scopes:
+    # Wake it if a token request would now be rejected, or could use other limits.
+    if isinstance(route, Rejection) or route.scopes != record.scopes or route.must_poll:
         return 0
     limits = route.limits(state, now_ms)
     if check_cost(record.name, limits, need):  # A rejection: the cost is now too large.

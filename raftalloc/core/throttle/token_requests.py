@@ -54,8 +54,8 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.buckets import Limit
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.state.throttle.teams import slots_of
-from raftalloc.core.throttle import billing, fallback, health, reports
-from raftalloc.core.throttle.buckets import earliest_ms, renew_hold
+from raftalloc.core.throttle import billing, fallback, health, held_rates, reports
+from raftalloc.core.throttle.buckets import earliest_ms
 from raftalloc.core.throttle.callers import (
     ALLOCATION_RANK,
     Route,
@@ -100,8 +100,9 @@ def request_tokens(state: State, command: DrawRate, principal: str, now_ms: int)
     # lower the count but not raise it, because it does not know the route.
     if command.running and provider.counts_running(route.scopes):
         renewed = amended(renewed, running=command.running)
+    route = held_rates.choose_route(state, route, command, principal, now_ms, renewed)
     # `renewed` is not applied yet, so work out what its settlement leaves of each limit.
-    limits = [renew_hold(limit, previous, renewed) for limit in route.limits(state, now_ms)]
+    limits = held_rates.renewed_limits(state, route, renewed, now_ms)
     funded = billing.FundedCalls(state, route, command, principal, now_ms)
     if rejection := check_cost(name, limits, command.need) or funded.rejection:
         yield renewed
@@ -129,6 +130,7 @@ def _answer_retry(
     """
     if isinstance(route, Rejection):
         return route
+    route = held_rates.last_route(route, previous)
     over_budget = None
     if not previous.granted:
         over_budget = billing.FundedCalls(
@@ -157,6 +159,8 @@ def _may_lease_fallback(
     """Return whether a holder may have a share of the rate set aside for outages; see `fallback`."""
     if command.caller.allocation_id or not fallback.can_lease(limits, record):
         return False
+    if record.held_rate and not any(limit.spec.rates for limit in limits):
+        return False  # Only a configured limit can set a share aside.
     if billing.is_budgeted(member.state, member.route):
         return False  # No budget can be checked during an outage.
     return not health.check(member, command.holder, now_ms, may_probe=False)  # Not while stopped.
@@ -177,6 +181,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     route = find_route(state, name, command.caller, principal)
     if isinstance(route, Rejection):
         return route
+    route = held_rates.choose_route(state, route, command, principal, now_ms)
     limits = route.limits(state, now_ms)
     funded = billing.FundedCalls(state, route, command, principal, now_ms)
     if funded.rejection and previous:  # The call gives up its place in the queue.
@@ -270,7 +275,7 @@ def _count_sleep(previous: RateDrawn | None, now_ms: int) -> Iterator[CallThrott
 def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     """Build the event that attributes a throttled call, or its wait, to a blocker."""
     scope = throttle.configured_scope(record.limiting_scope)
-    if scope.startswith(throttle.ALLOCATION_PREFIX):
+    if scope.startswith((throttle.ALLOCATION_PREFIX, throttle.CAPACITY_SCOPE)):
         scope = throttle.ALLOCATION_PREFIX  # One blocker for all allocations keeps rollups small.
     if record.reason == BUDGET_HELD:
         quota = scope.removeprefix(throttle.QUOTA_PREFIX)
@@ -396,6 +401,7 @@ def _renew(
         rank=_kept_rank(state, previous),
         keeps_fallback=command.fallback,
         fresh=previous is None,
+        held_rate=previous is not None and previous.held_rate,
         probe=is_probing,
         probe_until_ms=probe_until_ms,
         agent_type=previous.agent_type if previous else "",
@@ -442,7 +448,7 @@ def _extend(
     blocked = blocked or funded.blocked
     want = funded.want
     paused_ms = blocked.retry_after_ms if blocked and blocked.reason == throttle.PAUSED else 0
-    may_sleep = command.sleep and command.wait and bool(need)
+    may_sleep = command.sleep and command.wait and bool(need) and not route.must_poll
     if blocked or not want:  # Skip the fair queue.
         awaits_budget = funded.may_queue and blocked is funded.blocked
         is_long_wait = awaits_budget or paused_ms > SLEEP_MS_MIN
@@ -478,6 +484,7 @@ def _extend(
         granted=turn.granted,
         held=add_costs(record.held, turn.granted),
         rank=route.rank,
+        held_rate=route.held_rate,
         tag=turn.tag,
         clock=turn.clock,
         claim=turn.earmark.cost,

@@ -52,6 +52,8 @@ def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawRespons
         record.earliest_ms,
     )
     fill_ms = refill_ms(limits)
+    # A call that is too large for a held rate can still take another route.
+    bounding = [limit for limit in limits if limit.spec.rates or not record.held_rate]
     response = pb.DrawResponse(
         granted=pb.Cost(**dict(record.granted)),
         spend_ms=throttle.SPEND_MS,
@@ -60,7 +62,7 @@ def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawRespons
         fresh=record.fresh,
         billing=grant_to_proto(state, record),
         probe=record.probe and bool(record.granted),
-        max_cost=_largest_cost(limits),
+        max_cost=_largest_cost(bounding),
         refill_ms=min(fill_ms, throttle.SPEND_MS),
         report_ms=_report_interval_ms(fill_ms),
         asleep=bool(record.sleeps_for),

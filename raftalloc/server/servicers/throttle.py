@@ -123,7 +123,9 @@ class ThrottleReads:
         """Like `_match`, but also tell the core whether the caller named a type, or nothing at all."""
         state = self._engine.state
         if message.agent_type:
-            return replace(caller, is_type_explicit=True) if state.rules.known_payers else caller
+            # The proxy passes on the quota of a token's scope, which the caller did not choose.
+            is_chosen = state.rules.known_payers and caller.agent_type not in call.scope.quotas
+            return replace(caller, is_type_explicit=True) if is_chosen else caller
         caller = self._match(caller, message, call)
         if caller.agent_type != DEFAULT or caller.agent_id:
             return caller

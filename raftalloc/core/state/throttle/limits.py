@@ -3,8 +3,8 @@
 A provider has one `Limit` per scope. A holder's tokens stay held until it reports their use.
 
 Besides the limits that operators configure, there are derived ones: an allocation's rate, the rate
-that allocations leave over, a rate that 429s have lowered, copies of an agent's limit, one per tenant,
-and copies of a limit for each agent, one per agent.
+that allocations leave over, the capacity that they share, a rate that 429s have lowered, copies of an
+agent's limit, one per tenant, and copies of a limit for each agent, one per agent.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that token request.
@@ -36,6 +36,7 @@ from raftalloc.core.state.throttle.buckets import Limit
 from raftalloc.core.state.throttle.budget_queues import BudgetQueues
 from raftalloc.core.state.throttle.compaction import compacted
 from raftalloc.core.state.throttle.copies import Copies
+from raftalloc.core.state.throttle.rate_holders import RateHolders
 from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.state.throttle.teams import Trees
 
@@ -296,6 +297,8 @@ class Throttle:
         # Derived: the number of configured limits.
         self.limit_count = 0
         self.budget_queues = BudgetQueues()
+        # Derived, and None until a call needs it, so that other clusters' grants do not pay for it.
+        self.rate_holders: RateHolders | None = None
         # A separate heap, so that a backlog of holds never delays an allocation's timers.
         self.deadlines = deadlines.Deadlines(self._deadline_ms)
         self._pushes_left = STALE_TIMERS_MIN  # Until the next `rebuild_deadlines`.
