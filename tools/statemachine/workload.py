@@ -128,6 +128,10 @@ class Workload:
                 yield self._entry([self._gap()])
             elif self.state.rules.observed_pace and self.uses("call_bursts", 0.02):
                 yield from self._call_burst()
+            elif self.state.rules.held_rates and self.uses("held rates", 0.01):
+                yield from self._calls_of_holder()
+            elif self.state.rules.expiring_probes and self.uses("slow probes", 0.005):
+                yield from self._slow_probes()
             elif self._has_sums() and self.rng.happens(0.1):
                 yield from self._press_sums()
             elif self._has_crowds() and self.rng.happens(0.1):
@@ -816,6 +820,7 @@ class Workload:
             self.pick(0, 0, allocation_id),
             "large" if self.uses_new_limiter() else "",
             self.pick("", *WORKFLOWS) if self.is_billing() else "",
+            self.state.rules.known_payers and self.pick(True, False),
         )
 
     def cost(self) -> Vector:
@@ -888,6 +893,49 @@ class Workload:
                 sleep=self.pick(True, False),
                 feedback=throttle.Feedback(rate_limited=int(self.rng.random() < 0.1), scope=scope),
             )
+            yield self._entry([draw])
+
+    def _calls_of_holder(self) -> Iterator[c.Entry]:
+        """Make an agent's limiter move between a rate that it holds and the unreserved rate."""
+        limit = throttle.LimitSpec((throttle.Rate(throttle.REQUESTS, 8, 60_000, 4),))
+        yield self._entry([self.register(PROVIDER), throttle.ResumeProvider(PROVIDER)])
+        if self.pick(True, True, False):
+            yield self._entry([throttle.SetRateLimit(PROVIDER, "", limit)])
+        request = replace(self.allocate(), demand=(("api_quota", 2_000),))
+        yield self._entry([request])
+        caller = replace(self.caller(), agent_id=request.agent_id, allocation_id=0)
+        call = ((throttle.REQUESTS, 1),)
+        for used in range(6):
+            self.now_ms += self.pick(0, 1, 3_000)
+            draw = throttle.DrawRate(
+                caller,
+                "holder",
+                self.state.index,
+                used_total=((throttle.REQUESTS, used),) * bool(used),
+                keep=self.pick((), call),
+                need=self.pick((), call, call),
+                want=self.pick((), call, ((throttle.REQUESTS, 3),)),
+                wait=True,
+                sleep=True,
+            )
+            yield self._entry([draw])
+
+    def _slow_probes(self) -> Iterator[c.Entry]:
+        """Open a breaker, and probe it with calls that outlast their expiry."""
+        rates = (throttle.Rate(throttle.REQUESTS, 100, 1_000, 100),)
+        breaker = throttle.BreakerPolicy(minimum_calls=2, open_ms=1_000)
+        limit = throttle.SetRateLimit(PROVIDER, "", throttle.LimitSpec(rates, breaker=breaker))
+        caller = replace(self.caller(), allocation_id=0)
+        failures = throttle.DrawRate(
+            caller, "prober_0", self.state.index, feedback=throttle.Feedback(failures=50)
+        )
+        yield self._entry([limit, throttle.ResumeProvider(PROVIDER), failures])
+        call = ((throttle.REQUESTS, 1),)
+        for _ in range(6):
+            self.now_ms += self.pick(300, 1_000)
+            probe = self.pick(*[throttle.PROBE_RUNNING] * 3, throttle.PROBE_SUCCEEDED)
+            holder = f"prober_{self.pick(0, 1, 2)}"
+            draw = throttle.DrawRate(caller, holder, self.state.index, need=call, probe=probe)
             yield self._entry([draw])
 
     def draw_rate(self) -> throttle.DrawRate:

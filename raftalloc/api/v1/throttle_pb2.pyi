@@ -106,7 +106,9 @@ class BreakerPolicy(_message.Message):
     window_ms: _builtins.int
     """The longest time for which a call is counted. Defaults to 60 seconds."""
     open_ms: _builtins.int
-    """The time from opening to the first probe. Defaults to 30 seconds."""
+    """The time from opening to the first probe, and for which a probe keeps others out. Defaults to
+    30 seconds.
+    """
     probes: _builtins.int
     """The number of calls admitted while half-open, all of which must succeed. Defaults to 2."""
     def __init__(

@@ -62,7 +62,7 @@ def report_token_request(
     has_probe_ended = previous and previous.probe and command.probe != throttle.PROBE_RUNNING
     probed_circuits = _probed_by(membership, holder) if has_probe_ended else []
     is_late_success = command.probe == throttle.PROBE_SUCCEEDED and not probed_circuits
-    if is_late_success and state.rules.expiring_probes:
+    if is_late_success and previous and previous.probe_until_ms:
         # After an expiry a limiter runs several probes, and the first result took it off the lists.
         probed_circuits = membership.awaiting_probe(now_ms)
     probe_result = command.probe if probed_circuits else NO_PROBE

@@ -381,12 +381,12 @@ def _renew(
         expires_ms += -expires_ms % 1_000
     # A probe continues only if the client still runs it, and its circuit still awaits the result.
     is_probing = False
-    probe_until_ms = 0
+    probe_until_ms = previous.probe_until_ms if previous else 0
     if command.probe == throttle.PROBE_RUNNING and previous is not None:
         member = Membership.of(state, recorded_route(provider, previous), previous)
         is_probing = member.is_prober(command.holder)
         if is_probing:  # One that began under older rules has no expiry yet.
-            probe_until_ms = previous.probe_until_ms or health.probe_expiry_ms(member, now_ms)
+            probe_until_ms = probe_until_ms or health.probe_expiry_ms(member, now_ms)
     return RateDrawn(
         provider.name,
         command.holder,

@@ -152,8 +152,7 @@ def test_higher_priority_goes_first():
     assert [high.admitted(5), low.admitted(5)] == pytest.approx([400, 100], abs=25)
 
 
-def open_breaker():
-    breaker = {"failure_percent": 50, "minimum_calls": 20, "open_for": 5, "probes": 2}
+def open_breaker(**breaker):
     cluster = Cluster(requests="1000/s", breaker=breaker)
     client = cluster.client()
     for failures, state in [(19, "closed"), (1, "open")]:
@@ -169,7 +168,8 @@ def open_breaker():
 
 @pytest.mark.slow
 def test_probes_are_shared_and_a_dead_prober_is_replaced():
-    cluster = open_breaker()
+    cluster = open_breaker(open_for=60)
+    cluster.run(55)
     greedy(cluster, 8, duration=1000)
     cluster.run(18)
     assert cluster.admitted() == 2
@@ -189,13 +189,66 @@ def test_probes_are_shared_and_a_dead_prober_is_replaced():
     ],
 )
 def test_probe_results_decide_the_breaker(outcome, state):
-    cluster = open_breaker()
+    cluster = open_breaker(open_for=5)
     cluster.run(6)
     client = cluster.client()
     client.settle(client.acquire())
     client.settle(client.acquire(), outcome=outcome)
     cluster.run(1)
     assert cluster.limit().breaker_state == state
+
+
+@pytest.mark.parametrize("is_same_limiter", [False, True])
+def test_a_hung_probe_makes_way_for_another(is_same_limiter):
+    cluster = open_breaker()
+    cluster.run(31)
+    hung, other = cluster.client(), cluster.client()
+    assert passed(hung.acquire())
+    other.settle(other.acquire())
+    prober = hung if is_same_limiter else other
+    cluster.run(25)
+    assert prober.acquire().result.code == "CIRCUIT_OPEN"
+    cluster.run(6)
+    call = prober.acquire()
+    assert passed(call)
+    prober.settle(call)
+    cluster.run(1)
+    assert cluster.limit().breaker_state == "closed"
+
+
+def test_only_the_needed_probes_start_in_each_period():
+    cluster = open_breaker()
+    cluster.run(31)
+    clients = [cluster.client() for _ in range(5)]
+    for _ in range(3):
+        assert sum(passed(client.acquire()) for client in clients * 2) == 2
+        cluster.run(31)
+
+
+def test_late_successes_of_one_limiter_close_the_breaker():
+    cluster = open_breaker()
+    client = cluster.client()
+    calls = []
+    for _ in range(2):
+        cluster.run(31)
+        calls.append(client.acquire())
+    cluster.run(100)
+    for call, state in zip(calls, ("half_open", "closed"), strict=True):
+        client.settle(call)
+        cluster.run(1)
+        assert cluster.limit().breaker_state == state
+
+
+def test_an_abandoned_probe_does_not_free_the_place_of_its_successor():
+    cluster = open_breaker(probes=1)
+    client = cluster.client()
+    cluster.run(31)
+    expired = client.acquire()
+    cluster.run(31)
+    assert passed(client.acquire())
+    client.settle(expired, outcome=CallOutcome.UNKNOWN)
+    cluster.run(5)
+    assert cluster.client().acquire().result.code == "CIRCUIT_OPEN"
 
 
 def test_simultaneous_429s_pause_everyone_and_cut_the_rate_once():

@@ -64,7 +64,7 @@ def test_allocation_keeps_its_commitment_and_pays_only_tokens_again():
         *setup(budgets={"api_quota": "70/day", "tokens": "99/day"}),
     )
     harness.submit(allocate(api_quota=60_000, duration_ms=MINUTE))
-    assert admitted(harness) == 10
+    assert admitted(harness, replace(WHO, agent_id="b")) == 10
     own = caller(allocation=harness.events(Granted)[0].allocation_id)
     assert harness.submit(AcquirePermit(own, "p", cost(1, tokens=7))).status == DONE
     harness.advance(HOUR)

@@ -22,7 +22,7 @@ from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, c
 
 def grant(harness, **demand):
     harness.submit(provider("gateway", **dict.fromkeys(demand, 10**9)))
-    outcome = harness.submit(allocate(**demand))
+    outcome = harness.submit(allocate("owner", **demand))
     assert outcome.status == GRANTED
     return outcome, caller(allocation=outcome.subject, name="")
 
@@ -36,7 +36,7 @@ def test_a_grant_is_a_rate_without_any_limit(demand):
     assert harness.exhaust(owner) == 10
     harness.advance(500)
     assert harness.exhaust(owner) == 5
-    harness.submit(Release(outcome.subject, outcome.token, "a"))
+    harness.submit(Release(outcome.subject, outcome.token, "owner"))
     assert code_of(harness.acquire(who=owner)) == "ALREADY_ENDED"
     harness.advance(MINUTE)
     assert harness.state.throttle.providers == {}
@@ -54,10 +54,10 @@ def test_others_cannot_take_the_share_which_follows_resize_and_release(order):
 
     assert admitted_after(0) == [30, 70]
     assert admitted_after(SECOND) == [3, 7]
-    harness.submit(Resize(outcome.subject, outcome.token, "a", (("api_quota.llm", 600_000),)))
+    harness.submit(Resize(outcome.subject, outcome.token, "owner", (("api_quota.llm", 600_000),)))
     assert admitted_after(SECOND) == [10, 0]
     assert harness.why().reason == "RESERVED"
-    harness.submit(Release(outcome.subject, outcome.token, "a"))
+    harness.submit(Release(outcome.subject, outcome.token, "owner"))
     harness.advance(SECOND)
     assert harness.exhaust() == 10
 
@@ -83,7 +83,7 @@ def test_the_fast_path_reserves_the_same_share():
     harness.submit(node("n", cpu=8_000))
     harness.submit(provider("gateway", api_quota__llm=10**9))
     for _ in range(3):
-        harness.submit(allocate(cpu=1_000, api_quota__llm=120_000))
+        harness.submit(allocate("owner", cpu=1_000, api_quota__llm=120_000))
     assert harness.exhaust() == 4
     harness.advance(HOLD_MS)
     replayed = Harness()
@@ -131,7 +131,7 @@ def test_fallback_does_not_bypass_a_narrower_limit():
 def test_a_plain_kind_uses_the_limit_named_after_its_provider(kind, amount, name):
     harness = ThrottleHarness(rate(10, burst=100))
     harness.submit(provider(NAME, **{kind: amount}))
-    outcome = harness.submit(allocate(**{kind: amount}))
+    outcome = harness.submit(allocate("owner", **{kind: amount}))
     _, elsewhere = grant(harness, **{kind: amount})
     owner = caller(allocation=outcome.subject, name=name.format(kind=kind))
     assert [harness.exhaust(who) for who in (elsewhere, caller(), owner)] == [3, 70, 30]
@@ -143,7 +143,7 @@ def test_calls_and_queries_of_one_provider_stay_apart():
     queries = f"{NAME}.query_capacity"
     harness.submit(SetRateLimit(queries, "", LimitSpec((rate(50),))))
     harness.submit(provider(NAME, api_quota=10**9, query_capacity=10**9))
-    outcome = harness.submit(allocate(api_quota=120_000, query_capacity=20_000))
+    outcome = harness.submit(allocate("owner", api_quota=120_000, query_capacity=20_000))
     assert [harness.exhaust(caller(name=name)) for name in (NAME, queries)] == [8, 30]
     for kind, admitted in (("api_quota", 2), ("query_capacity", 20)):
         assert harness.exhaust(caller(allocation=outcome.subject, name=kind)) == admitted
@@ -159,7 +159,7 @@ def test_a_holder_follows_its_kind_to_another_provider_and_settles_after_the_end
     moved = harness.events(Granted)[-1]
     holder.caller = replace(holder.caller, allocation_id=moved.allocation_id)
     assert holder.request_tokens(keep=cost(5), need=cost(4)).held == cost(4)
-    harness.submit(Release(moved.allocation_id, moved.token, "a"))
+    harness.submit(Release(moved.allocation_id, moved.token, "owner"))
     assert code_of(harness.submit(holder.command(used=cost(1)))) == "ALREADY_ENDED"
     assert harness.free() == [9]
     harness.assert_replays()
@@ -169,7 +169,7 @@ def test_others_cannot_take_a_share_with_credit_from_an_earlier_split():
     harness = ThrottleHarness(rate(10, burst=100))
     first, owner = grant(harness, api_quota__llm=180_000)
     assert harness.admits(who=owner)
-    harness.submit(Release(first.subject, first.token, "a"))
+    harness.submit(Release(first.subject, first.token, "owner"))
     harness.exhaust()
     _, owner = grant(harness, api_quota__llm=180_000)
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""`refuse_unknown` rejects calls as it does allocations."""
+"""The quota that a caller is charged to, and the callers that are rejected for lack of one."""
 
 import httpx
 import pytest
@@ -55,3 +55,59 @@ def test_wrapper_tells_the_sdk_not_to_retry(manager):
     assert response.json()["error"]["code"] == "UNKNOWN_QUOTA"
     assert response.status_code == 400
     assert response.headers["x-should-retry"] == "false"
+
+
+@pytest.fixture
+def budgeted(embedded):
+    with embedded().sync as manager:
+        for name in ("llm", "free"):
+            manager.set_rate_limit(name, requests="100/s")
+        manager.update_prices(token_rates={"llm": {"input_tokens": 5, "output_tokens": 25}})
+        manager.set_quota("research", {}, budgets={"cost": "2/month"})
+        yield manager
+
+
+def test_mistyped_type_cannot_escape_a_cost_budget(budgeted):
+    budgeted.register_node("box", {"cpu": 1})
+    budgeted.acquire(cpu=1, agent_id="a", agent_type="reserach").release()  # An implicit quota.
+    for agent_type in ("reserach", "never_seen"):
+        limiter = budgeted.rate_limiter("llm", agent_type=agent_type)
+        with pytest.raises(Rejected, match="correct agent_type") as caught:
+            limiter.acquire(output_tokens=40_000)
+        assert caught.value.code == "UNKNOWN_QUOTA"
+    assert rejection_code(budgeted.rate_limiter("unlimited", agent_type="x")) == "UNKNOWN_QUOTA"
+
+
+def test_cost_budget_leaves_other_callers_alone(budgeted):
+    budgeted.set_quota("plain", {})
+    types = ({"agent_type": name} for name in ("research", "plain", "default"))
+    for caller in ({}, {"agent_id": "stranger_1"}, *types):
+        assert rejection_code(budgeted.rate_limiter("llm", **caller)) is None, caller
+    assert rejection_code(budgeted.rate_limiter("free", agent_type="reserach")) is None
+
+
+@pytest.mark.parametrize("remedy", ["own quota", "default budget", "no budget"])
+def test_unknown_type_is_served_once_it_escapes_nothing(budgeted, remedy):
+    limiter = budgeted.rate_limiter("llm", agent_type="new")
+    assert rejection_code(limiter) == "UNKNOWN_QUOTA"
+    if remedy == "own quota":
+        budgeted.set_quota("new", {})
+    elif remedy == "default budget":
+        budgeted.set_quota("default", {}, budgets={"cost": "5/month"})
+    else:
+        budgeted.delete_quota("research")
+    assert rejection_code(limiter) is None
+
+
+def test_quota_with_the_agents_exact_name_wins(budgeted):
+    budgeted.register_node("box", {"cpu": 64})
+    budgeted.set_quota("shop", {"cpu": 32})
+    budgeted.set_quota("shop_42", {"cpu": 1}, budgets={"tokens": "10/day"})
+    with pytest.raises(Rejected, match="shop_42"):
+        budgeted.acquire(cpu=8, agent_id="shop_42")
+    with pytest.raises(Rejected, match="shop_42"):
+        budgeted.rate_limiter("llm", agent_id="shop_42").acquire(tokens=100)
+    for caller in ({"agent_id": "shop_43"}, {"agent_id": "shop_42", "agent_type": "shop"}):
+        with budgeted.acquire(cpu=8, **caller):
+            assert budgeted.get_quota_usage("shop").allocations_count == 1
+        budgeted.rate_limiter("llm", **caller).acquire(tokens=100).settle()

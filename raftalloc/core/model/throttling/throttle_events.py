@@ -99,7 +99,7 @@ class RateDrawn:
         awaited_bill: The estimate that must fit the budgets for its next call to start.
         budget_claim: The part of that budget, in unit-ms, that later callers of equal rank must leave.
         budget_since_ms: Time when it began to wait for a budget.
-        probe_until_ms: Time from which its probe makes way for another, or 0 if never.
+        probe_until_ms: Time from which its latest probe makes way for another, or 0 if it had none.
         held_rate: Whether it uses an allocation's rate without having named the allocation.
     """
 
