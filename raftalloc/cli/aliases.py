@@ -18,7 +18,7 @@ _SHORTCUTS: Final = {
     **{verb: ("node", verb) for verb in ("register", "cordon", "uncordon", "drain")},
 }
 HINTS: Final = {
-    "budget": "To set a team's budget, run `raftalloc quota update TEAM --budget cost=500/month`.",
+    "budget": "To set a team's budget, run `raftalloc quota set TEAM --budget cost=500/month`.",
     "provider": "To add a provider, run `raftalloc node register NAME --provider db_connections=10`.",
     "team": "To add a team, run `raftalloc quota set TEAM`.",
 }

@@ -8,7 +8,7 @@ from raftalloc.api.v1 import analytics_pb2
 from raftalloc.base.installation import require_complete
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import TokenRates, build_price_list
-from raftalloc.client.stubs.prices import update_prices
+from raftalloc.client.stubs.prices import read_change_time, update_prices
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.kinds import parse_kind
@@ -212,7 +212,7 @@ class AnalyticsMixin(UsageMixin):
         currency: str = "",
         timezone: str = "",
     ) -> None:
-        """Replace the cluster's price list.
+        """Replace the cluster's price list, for past reports too. See also `update_prices`.
 
         Args:
             rates: Price per unit-hour by resource kind, as for `usage_report`.
@@ -241,13 +241,16 @@ class AnalyticsMixin(UsageMixin):
             rates: Prices of resources, as for `set_prices`.
             token_rates: Prices of API use, such as `{"openai": {"gpt-4o": {"input_tokens": 2.5}}}`.
             currency: A new label to show with costs.
-            effective: The time from which they apply. By default, reports use them for all time.
+            effective: The time from which they apply. By default, a changed price applies from now,
+                and the first price for some usage also prices its past.
             timezone: A new time zone for billing months.
         """
         await self._connect().flush_limiters()
         effective_ms = 0 if effective is None else to_epoch_ms(effective, field="effective")
         given = build_price_list(rates or {}, token_rates or {}, currency, effective_ms, timezone)
-        await update_prices(self._client.analytics, given)
+        await update_prices(
+            self._client.analytics, given, await read_change_time(self._client.usage)
+        )
 
     async def get_prices(self) -> analytics_pb2.PriceList:
         """Get the cluster's price list.

@@ -11,18 +11,18 @@ from raftalloc.client.model.budgets import (
     Delegation,
     build_spending_adjustment,
     new_token,
-    parse_caps,
     parse_unit_seconds,
 )
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.quota_edits import check_limit_edits
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.model.results import QuotaUsage, parents_first
 from raftalloc.client.stubs import quotas
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.numbers import check_integer
-from raftalloc.values.quantities import Amount, parse_limits
+from raftalloc.values.quantities import Amount
 from raftalloc.values.text import to_text
 from raftalloc.values.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 
@@ -39,22 +39,23 @@ class QuotaMixin(ManagerBase):
         self,
         /,
         agent_type: str,
-        resources: Mapping[str, Amount],
+        resources: Mapping[str, Amount | None] | None = None,
         *,
         parent: str = "",
         weight: Amount = 0,
         **rules: Any,
     ) -> QuotaUsage:
-        """Create the quota of an agent type, or replace its limits. See also `update_quota`.
+        """Create or change a quota atomically. Only the kinds, periods and settings that you name change.
 
         Args:
             agent_type: Name of the quota.
-            resources: Limits by resource kind, replacing all current limits. An omitted kind is
-                unlimited, and 0 forbids the kind. For `api_quota` and `query_capacity`, a value such
-                as "10000/day" caps use in that period, and preempts allocations at the cap.
-            parent: Parent quota. Defaults to the root, with a warning if that moves the quota.
+            resources: The limits to change, by resource kind. 0 forbids a kind, and None removes its
+                limit. For `api_quota` and `query_capacity`, a value such as "10000/day" caps use in
+                that period, and preempts allocations at the cap.
+            parent: Parent quota. By default, a quota keeps its parent, and a new one is below "root".
             weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
-            **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
+            **rules: The settings below. A mapping is merged like `resources`, and an empty one clears
+                the setting.
 
         Keyword Args:
             nominal: Amounts by kind that the quota can use without borrowing.
@@ -68,7 +69,7 @@ class QuotaMixin(ManagerBase):
             enforcement: "strict" or "soft".
             refuse_unknown: On the `default` quota, whether to reject agent types without a quota.
             budgets: A budget or list of budgets by kind, such as `{"gpu": "100h/month"}`.
-                The kinds include "cost", "tokens" and "tokens.PROVIDER".
+                The kinds include "cost", "tokens" and "tokens.PROVIDER". "none/day" removes one period.
             workflow_budgets: The same for each workflow, where the period is optional: `{"cost": 5}`.
             adjustments: Automatic adjustment rules by name. See `set_quota_rule`.
             default_duration: Duration of a request that names none, or None to inherit it.
@@ -83,41 +84,13 @@ class QuotaMixin(ManagerBase):
 
         Raises:
             Rejected: `UNKNOWN_QUOTA` if the parent does not exist, `QUOTA_CYCLE` if it would create
-                a cycle, or `QUOTA_CHANGED` after a concurrent update.
+                a cycle, or `QUOTA_CHANGED` if concurrent updates keep winning.
         """
-        name = check_name(agent_type, field="agent_type")
-        if not parse_caps(resources, field="resources"):
-            parse_limits(resources)  # Reports errors under the argument's own name.
-        changes = {
-            "limits": resources,
-            "parent": check_name(parent, field="parent", optional=True),
-            **rules,
-        }
-        changes |= {"weight": weight} if parse_weight(weight) else {}
-        await self._connect().flush_limiters()
-        quota, known = await quotas.prepare_update(self._client.quotas, name, changes)
-        before = definition_from_usage(known, name)
-        if rules or quota.allowance != before.allowance:
-            response = await quotas.apply_definition(self._client.quotas, quota)
-        else:  # SetQuota keeps the other settings, so it cannot conflict with a concurrent update.
-            request = quotas_pb2.SetQuotaRequest(
-                agent_type=name, parent=quota.parent, limits=quota.limits, weight=quota.weight
-            )
-            response = await self._client.quotas.set_quota(request)
-        if not parent and before.parent not in ("", "root"):
-            _log.warning(
-                "quota %s moved from %s to root; to keep its parent, pass parent= or use update_quota",
-                name,
-                before.parent,
-            )
-        self._connect().refresh_limiters("")
-        await self._warn_about_kinds(quota)
-        is_new = known is None or known.implicit
-        for warning in await quotas.check_namesakes(self._client.quotas, name, is_new=is_new):
-            _log.warning("%s", warning)
-        if known is not None:  # A program's first set-up should not wait for a report.
-            await self._warn_about_budgets(known, response.quota)
-        return QuotaUsage(response.quota)
+        if check_name(parent, field="parent", optional=True):
+            rules["parent"] = parent
+        if parse_weight(weight):
+            rules["weight"] = weight
+        return await self._edit_quota(agent_type, resources, rules, create=True)
 
     async def update_quota(
         self,
@@ -126,13 +99,12 @@ class QuotaMixin(ManagerBase):
         resources: Mapping[str, Amount | None] | None = None,
         **settings: Any,
     ) -> QuotaUsage:
-        """Change part of an existing quota atomically, and keep everything else.
+        """Change a quota like `set_quota`, but fail if it does not exist.
 
         Args:
             agent_type: Name of the quota.
-            resources: The limits to change, by resource kind. An amount of None removes a limit.
-            **settings: Keyword arguments of `set_quota`. A mapping such as `nominal` is merged like
-                `resources`, and an empty one clears the setting.
+            resources: The limits to change, as for `set_quota`.
+            **settings: Keyword arguments of `set_quota`.
 
         Returns:
             The updated quota and its usage.
@@ -141,13 +113,31 @@ class QuotaMixin(ManagerBase):
             Rejected: `UNKNOWN_QUOTA`, `QUOTA_CYCLE`, or `QUOTA_CHANGED` if concurrent updates keep
                 winning.
         """
+        return await self._edit_quota(agent_type, resources, settings, create=False)
+
+    async def _edit_quota(
+        self,
+        agent_type: str,
+        resources: Mapping[str, Amount | None] | None,
+        settings: dict[str, Any],
+        *,
+        create: bool,
+    ) -> QuotaUsage:
         name = check_name(agent_type, field="agent_type")
-        changes = settings | ({"limits": resources} if resources else {})
+        if resources not in (None, {}):
+            check_limit_edits(resources, field="resources")
+            settings["limits"] = resources
         await self._connect().flush_limiters()
-        response, known = await quotas.merge_quota(self._client.quotas, name, changes)
+        response, known = await quotas.edit_quota(
+            self._client.quotas, name, settings, create=create
+        )
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
-        await self._warn_about_budgets(known, response.quota)
+        is_new = known is None or known.implicit
+        for warning in await quotas.check_namesakes(self._client.quotas, name, is_new=is_new):
+            _log.warning("%s", warning)
+        if known is not None:  # A program's first set-up should not wait for a report.
+            await self._warn_about_budgets(known, response.quota)
         return QuotaUsage(response.quota)
 
     async def delete_quota(self, agent_type: str) -> None:

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.rate_limits import (
+    Bursts,
     PolicySettings,
     RateLimit,
     Rates,
-    build_set_rate_limit_request,
     check_limit_key,
     covers_everyone,
+    parse_limit_edit,
     pattern_warnings,
 )
 from raftalloc.client.model.requests import Priority
+from raftalloc.client.stubs.rate_limits import edit_limit
 from raftalloc.client.throttle.registry import Identity
 from raftalloc.errors import RaftallocError
 from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from raftalloc.client.throttle.limiter import RateLimiter
     from raftalloc.client.throttle.registry import LimiterRegistry
 
@@ -81,49 +81,50 @@ class RateLimitMixin(ManagerBase):
         tokens: Rates = None,
         input_tokens: Rates = None,
         output_tokens: Rates = None,
-        burst: Mapping[str, int] | None = None,
+        burst: Bursts | None = None,
         quota: str = "",
         agent_id: str = "",
-        fallback_percent: int = 0,
-        fallback_clients: int = 0,
-        breaker: PolicySettings = True,
-        adaptive: PolicySettings = True,
-        concurrency: int | None = None,
-        own_account: bool = False,
+        fallback_percent: int | None = None,
+        fallback_clients: int | None = None,
+        breaker: PolicySettings | None = None,
+        adaptive: PolicySettings | None = None,
+        concurrency: int | str | None = None,
+        own_account: bool | None = None,
         each_agent: bool = False,
         nested: bool | None = None,
     ) -> RateLimit:
-        """Create a rate limit, or replace all of its settings. Replacing does not refill it.
+        """Create or change a rate limit. Only the rates and settings that you name change, and nothing is refilled.
 
         Args:
             name: The provider, such as "openai".
             requests: A rate such as "600/min", or a list of rates that all apply. Periods range
-                from a second to a day.
+                from a second to a day. "none/day" removes the rate of one period, and "none" all of them.
             tokens: Rates of total tokens.
             input_tokens: Rates of input tokens.
             output_tokens: Rates of output tokens.
-            burst: The most that can be admitted at once, such as `{"requests": 50}`. It applies to
-                the dimension's shortest period, and defaults to one period's amount. To reach 90% of the
-                rate, it must cover the calls in flight, plus the refill during 20 ms or four round trips
-                to the cluster, whichever is longer.
+            burst: The most that can be admitted at once, such as `{"requests": 50}`. It belongs to
+                the shortest period that you name, or to its own as in "500/day". A list gives several.
+                The default, which "none" restores, is one period's amount.
+                To reach 90% of the rate, it must cover the calls in flight, plus the refill during 20 ms
+                or four round trips to the cluster, whichever is longer.
             quota: Restricts the limit to the agents in this quota's subtree, together.
             agent_id: Restricts the limit to this agent. It is not a pattern.
             fallback_percent: The percentage of each rate, at most 90, to set aside for limiters
                 that cannot reach the cluster.
             fallback_clients: The number of equal shares of the fallback rate. Defaults to 8.
-            breaker: False to disable the provider's circuit breaker, or a dict with any of
+            breaker: False to disable the provider's circuit breaker, True for its defaults, or a dict with any of
                 `failure_percent`, `minimum_calls`, `probes`, and the durations `window` and
                 `open_for`.
-            adaptive: False to keep the full rate after a 429, or a dict with any of `min_percent`,
-                `decrease_percent`, `increase_percent` and the duration `interval`.
-            concurrency: The most requests in flight at once. It needs no rate.
+            adaptive: False to keep the full rate after a 429, True for the defaults, or a dict with
+                any of `min_percent`, `decrease_percent`, `increase_percent` and the duration `interval`.
+            concurrency: The most requests in flight at once. It needs no rate, and "none" removes it.
             own_account: Whether `quota` or `agent_id` has its own account with the provider, so that its errors
                 and those of other callers do not affect each other. With `each_agent`, every agent has its own.
             each_agent: Gives every agent under `quota`, or without one every agent, these rates for itself.
                 A limit for an `agent_id`, or for each agent of a nearer quota, replaces it. The limits
                 on the quota and the provider still cap the total.
             nested: With `each_agent`, whether the limit applies beside that of a higher quota, instead of
-                replacing it. By default, an existing limit keeps this setting. A scoped caller's is always nested.
+                replacing it. A scoped caller's is always nested.
 
         Returns:
             The limit, with defaults filled in.
@@ -131,7 +132,7 @@ class RateLimitMixin(ManagerBase):
         Raises:
             Rejected: The quota does not exist.
         """
-        request = build_set_rate_limit_request(
+        edit = parse_limit_edit(
             name,
             requests=requests,
             tokens=tokens,
@@ -149,11 +150,12 @@ class RateLimitMixin(ManagerBase):
             each_agent=each_agent,
             nested=nested,
         )
-        response = await self._client.throttle.set_limit(request)
+        response = await edit_limit(self._client.throttle, edit)
+        key = throttle_pb2.RateLimit(**edit.key)
         self._connect().refresh_limiters(name)
-        for warning in pattern_warnings(request.limit):
+        for warning in pattern_warnings(key):
             _log.warning("%s", warning)
-        if covers_everyone(request.limit):
+        if covers_everyone(key):
             self._known_limits.pop(name, None)
             return RateLimit.of(response.status)
         known = self._known_limits.setdefault(name, set())

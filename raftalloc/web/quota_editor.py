@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.budgets import find_caps, format_budgets
+from raftalloc.client.model.budgets import Budget, budget_key, find_caps, format_budgets
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
-from raftalloc.client.stubs.quotas import prepare_merge
+from raftalloc.client.model.removals import NONE
+from raftalloc.client.stubs.quotas import prepare_edit
 from raftalloc.core.model.quantities import format_quantity
-from raftalloc.core.model.quotas.periods import format_unit_seconds
+from raftalloc.core.model.quotas.periods import format_unit_seconds, is_token_kind
 from raftalloc.errors import Rejected
 from raftalloc.values.times import format_exact_duration
 from raftalloc.web.arguments import parse_message, take_text, take_texts
@@ -114,14 +115,29 @@ async def _prepare(
     name = take_text(arguments, "name")
     settings = _parse_form(take_texts(arguments, "changes"))
     version = parse_message(arguments, quotas_pb2.QuotaNode).version
-    quota, before = await prepare_merge(client.quotas, name, settings)
-    if before.version != version:
+    quota, before = await prepare_edit(client.quotas, name, settings, create=False)
+    if before is None or before.version != version:
         raise Rejected(
             "QUOTA_CHANGED",
             f"quota {name} has changed since this form was opened",
             remedy="close the form and edit the quota again",
         )
+    _drop_deleted_refusals(before.allowance, quota.allowance)
     return quotas_pb2.ApplyQuotasRequest(nodes=[quota]), before
+
+
+def _drop_deleted_refusals(old: quotas_pb2.Allowance, new: quotas_pb2.Allowance) -> None:
+    """Name the default action where `,refuse` was deleted from a text, or the cluster would keep it."""
+    for stored, edited in (
+        (old.budgets, new.budgets),
+        (old.workflow_budgets, new.workflow_budgets),
+    ):
+        refusing = {budget_key(each) for each in stored if each.at_zero == Budget.AT_ZERO_REFUSE}
+        for budget in edited:
+            if budget_key(budget) in refusing and not (
+                budget.at_zero or is_token_kind(budget.kind)
+            ):
+                budget.at_zero = Budget.AT_ZERO_PREEMPT_OPEN_ENDED
 
 
 def _parse_form(changes: dict[str, str]) -> dict[str, Any]:
@@ -133,8 +149,10 @@ def _parse_form(changes: dict[str, str]) -> dict[str, Any]:
         text = typed.strip()
         if not kind:
             scalars[key] = text or _DEFAULTS.get(key)
+        elif key.endswith(
+            "budgets"
+        ):  # The field shows all of a kind's budgets, so it names them all.
+            tables.setdefault(key, {})[kind] = [NONE, *text.split()]
         else:
-            tables.setdefault(key, {})[kind] = (
-                text.split() if key.endswith("budgets") else text
-            ) or None
+            tables.setdefault(key, {})[kind] = text or None
     return scalars | tables

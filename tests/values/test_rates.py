@@ -135,17 +135,20 @@ def test_ten_hourly_requests_fit_a_daily_quota(run, tmp_path):
     run(scenario())
 
 
-def test_caps_are_replaced_with_the_limits_and_other_budgets_are_not(run, tmp_path):
+def test_caps_are_changed_and_removed_by_period(run, tmp_path):
     async def scenario():
         async with ResourceManager(data_dir=tmp_path) as manager:
             own = "70/2h,preempt"
             await manager.set_quota("team", {}, budgets={"api_quota": own})
             for limits, caps in [
                 ({"api_quota": "10000/day"}, ["10000/day,preempt"]),
-                ({"api_quota": "500/hour"}, ["500/1h,preempt"]),
-                ({"api_quota": 500}, []),
+                ({"api_quota": "500/hour"}, ["10000/day,preempt", "500/1h,preempt"]),
+                ({"api_quota": "none/hour"}, ["10000/day,preempt"]),
                 ({"api_quota": f"{10**12}/day"}, [f"{10**12}/day,preempt"]),
-                ({"cpu": 1}, []),
+                ({"cpu": 1}, [f"{10**12}/day,preempt"]),
+                ({"api_quota": None}, []),
+                ({"api_quota": "9/day"}, ["9/day,preempt"]),
+                ({"api_quota": 500}, ["9/day,preempt"]),
             ]:
                 usage = await manager.set_quota("team", limits)
                 assert {each.budget for each in usage.budgets} == {own, *caps}

@@ -72,7 +72,7 @@ _WORDING: Final = {
 _BUDGET_WORDING: Final = {
     budget_scopes.WORKFLOW_SCOPE: (
         "{kind} budget of {owner}",
-        "stop the workflow, or raise its budget with `raftalloc quota update --workflow-budget`",
+        "stop the workflow, or raise its budget with `raftalloc quota set --workflow-budget`",
     ),
     budget_scopes.DELEGATION_SCOPE: ("{kind} budget delegated from {owner}", "delegate more"),
     budget_scopes.HELD_SCOPE: (

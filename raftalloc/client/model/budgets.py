@@ -185,16 +185,25 @@ def parse_budget(
         raise InvalidRequest(
             field, f"{text!r:.40} is not a valid budget", f"for example, {example}"
         )
-    budget = Budget(kind=kind, amount_unit_s=parse_unit_seconds(kind, amount, field))
-    if not slash:
-        budget.period = Budget.PERIOD_LIFETIME
-    elif calendar_period := find_keyword(period, _PERIODS):
-        budget.period = _PERIODS[calendar_period]
-    else:
-        budget.period, budget.length_ms = Budget.PERIOD_ROLLING, _parse_period_ms(period, field)
+    amount_unit_s = parse_unit_seconds(kind, amount, field)
+    budget = (
+        parse_period(kind, period, field)
+        if slash
+        else Budget(kind=kind, period=Budget.PERIOD_LIFETIME)
+    )
+    budget.amount_unit_s = amount_unit_s
     for option in words:
         _set_option(budget, option.replace(" ", "").lower(), field)
     return budget
+
+
+def parse_period(kind: str, period: str, field: str) -> quotas_pb2.Budget:
+    """Return a budget that has only a kind and a period, or raise `InvalidRequest`."""
+    if calendar_period := find_keyword(period, _PERIODS):
+        return Budget(kind=kind, period=_PERIODS[calendar_period])
+    return Budget(
+        kind=kind, period=Budget.PERIOD_ROLLING, length_ms=_parse_period_ms(period, field)
+    )
 
 
 def parse_caps(limits: Any, *, field: str) -> dict[str, quotas_pb2.Budget]:
@@ -236,8 +245,8 @@ def keep_refusals(old: quotas_pb2.Allowance, new: quotas_pb2.Allowance) -> None:
         (old.budgets, new.budgets),
         (old.workflow_budgets, new.workflow_budgets),
     ):
-        refusing = {_key(each) for each in stored if each.at_zero == Budget.AT_ZERO_REFUSE}
-        refuse_by_default(each for each in wanted if _key(each) in refusing)
+        refusing = {budget_key(each) for each in stored if each.at_zero == Budget.AT_ZERO_REFUSE}
+        refuse_by_default(each for each in wanted if budget_key(each) in refusing)
 
 
 def refuse_by_default(budgets: Iterable[quotas_pb2.Budget]) -> None:
@@ -246,7 +255,8 @@ def refuse_by_default(budgets: Iterable[quotas_pb2.Budget]) -> None:
         budget.at_zero = budget.at_zero or Budget.AT_ZERO_REFUSE
 
 
-def _key(budget: quotas_pb2.Budget) -> tuple[str, int, int]:
+def budget_key(budget: quotas_pb2.Budget) -> tuple[str, int, int]:
+    """Identify a budget among those of its quota, by kind and period."""
     return budget.kind, budget.period, budget.length_ms
 
 

@@ -1,4 +1,4 @@
-"""Build and merge price lists."""
+"""Build price lists."""
 
 from __future__ import annotations
 
@@ -57,15 +57,6 @@ def price_key(price: Price) -> tuple[str, ...]:
     if isinstance(price, ledger_pb2.Rate):
         return price.kind, price.node_class.casefold()
     return price.provider, price.model, price.dimension
-
-
-def merge_prices(stored: Iterable[Price], given: Iterable[Price]) -> list[Price]:
-    """Add or change prices. One without a date applies to all time, so it replaces dated ones."""
-    added = {(price_key(each), each.effective_ms): each for each in given}
-    kept = {(price_key(each), each.effective_ms): each for each in stored}
-    return [
-        each for key, each in (kept | added).items() if key in added or (key[0], 0) not in added
-    ]
 
 
 def parse_token_rates(rates: TokenRates) -> list[analytics_pb2.TokenRate]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import format_adjustments
-from raftalloc.client.model.budgets import format_budget, format_budgets
+from raftalloc.client.model.budgets import format_budgets
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.values.times import format_exact_duration
 
@@ -32,16 +32,6 @@ def diff_quotas(
                 yield quota.name, setting, old.get(setting, "-"), new.get(setting, "-")
     for deletion in request.deleted:
         yield deletion.name, "quota", "exists" if deletion.name in current else "-", "deleted"
-
-
-def dropped_periods(before: quotas_pb2.Allowance, after: quotas_pb2.Allowance) -> Iterator[str]:
-    """Describe the budgets that are gone although their kind still has one for another period."""
-    for spec in (each for each in FIELDS if each.type is FieldType.BUDGETS):
-        remaining = getattr(after, spec.name)
-        for old in getattr(before, spec.name):
-            periods = [(new.period, new.length_ms) for new in remaining if new.kind == old.kind]
-            if periods and (old.period, old.length_ms) not in periods:
-                yield f"{spec.label} {old.kind}={format_budget(old)}"
 
 
 def _current_settings(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:

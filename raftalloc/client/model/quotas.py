@@ -22,8 +22,8 @@ from raftalloc.core.model.resources.sum_kinds import (
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.agent_ids import infer_agent_type
-from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
-from raftalloc.values.kinds import by_kind, parse_budget_kind, parse_kind
+from raftalloc.values.keywords import fold, parse_bool, parse_keyword, suggest
+from raftalloc.values.kinds import by_kind
 from raftalloc.values.quantities import parse_limits
 from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
 KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
-_TABLE_TYPES: Final = (FieldType.AMOUNTS, FieldType.BUDGETS, FieldType.ADJUSTMENTS)
-_TABLES: Final = ("limits", *(spec.key for spec in FIELDS if spec.type in _TABLE_TYPES))
 ENFORCEMENTS: Final = ("strict", "soft")
 
 
@@ -110,72 +108,6 @@ def update_quota_node(
             "is required when a burst is set",
             "specify a duration such as 1h",
         )
-
-
-def merge_quota_node(quota: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) -> None:
-    """Like `update_quota_node`, but keep the kinds and rules that a non-empty table does not name.
-
-    An entry of None or "none" is removed.
-    """
-    tables = {
-        key: value
-        for key, value in settings.items()
-        if key in _TABLES and hasattr(value, "items") and value
-    }
-    update_quota_node(quota, {key: settings[key] for key in settings if key not in tables})
-    for key, table in tables.items():
-        parse = parse_budget_kind if key.endswith("budgets") else parse_kind
-        entries = table if key == "adjustments" else by_kind(table, key, parse)
-        added = {name: value for name, value in entries.items() if not _is_none(value)}
-        patch = parse_quota_node("", {key: added})
-        for name in entries:
-            _remove_entry(quota, key, name)
-        for budget in patch.allowance.budgets:
-            _put_budget(quota.allowance, budget)
-        del patch.allowance.budgets[:]
-        quota.MergeFrom(patch)
-
-
-def put_budgets(quota: quotas_pb2.QuotaNode, budgets: Mapping[str, Any]) -> None:
-    """Like `merge_quota_node` for budgets, but keep a named kind's budgets of other periods."""
-    before = quotas_pb2.Allowance(budgets=quota.allowance.budgets)
-    merge_quota_node(quota, {"budgets": budgets})
-    after = quotas_pb2.Allowance(budgets=quota.allowance.budgets)
-    caps = find_caps(quota)
-    # A kind that is left without a budget was removed on purpose, with "none".
-    kinds = {each.kind for each in after.budgets if each not in caps}
-    kept = [
-        _same_period(after, old) or old
-        for old in before.budgets
-        if old.kind in kinds or old in caps
-    ]
-    added = [new for new in after.budgets if _same_period(before, new) is None]
-    del quota.allowance.budgets[:]
-    quota.allowance.budgets.extend([*kept, *added])
-
-
-def _is_none(value: object) -> bool:
-    return value is None or value == ["none"] or bool(find_keyword(value, ("none",)))
-
-
-def _remove_entry(quota: quotas_pb2.QuotaNode, key: str, name: str) -> None:
-    """Remove one kind or rule from a table. A cap counts as a limit, though stored as a budget."""
-    allowance = quota.allowance
-    caps = find_caps(quota)
-    if key == "adjustments":
-        for rule in [each for each in allowance.adjustments if each.name == name]:
-            allowance.adjustments.remove(rule)
-    elif key == "workflow_budgets":
-        for budget in [each for each in allowance.workflow_budgets if each.kind == name]:
-            allowance.workflow_budgets.remove(budget)
-    elif key in ("limits", "budgets"):
-        for budget in list(allowance.budgets):
-            if budget.kind == name and (budget in caps) == (key == "limits"):
-                allowance.budgets.remove(budget)
-        if key == "limits":
-            quota.limits.pop(name, None)
-    else:
-        getattr(allowance, key).pop(name, None)
 
 
 def subtype_warnings(

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import throttle_pb2
+from raftalloc.client.model.limit_edits import Change, LimitEdit
 from raftalloc.client.model.names import check_name
+from raftalloc.client.model.removals import is_none, removed_period
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.rates import COUNT_MAX, Rate, parse_rate
+from raftalloc.values.rates import COUNT_MAX, PER, Rate, parse_rate
 from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
 if TYPE_CHECKING:
@@ -24,6 +26,7 @@ BILLED_DIMENSIONS: Final = tuple(name for name in BILL_FIELDS if not name.starts
 DIMENSIONS: Final = ("requests", "tokens", "input_tokens", "output_tokens")
 
 Rates = str | Sequence[str] | None
+Bursts = Mapping[str, int | str | Sequence[int | str]]
 PolicySettings = bool | Mapping[str, Duration]
 
 # The message field of each setting.
@@ -202,51 +205,61 @@ def pattern_warnings(limit: throttle_pb2.RateLimit) -> list[str]:
     ]
 
 
-def build_set_rate_limit_request(
+def parse_limit_edit(
     name: str,
     *,
     requests: Rates = None,
     tokens: Rates = None,
     input_tokens: Rates = None,
     output_tokens: Rates = None,
-    burst: Mapping[str, int] | None = None,
+    burst: Bursts | None = None,
     quota: str = "",
     agent_id: str = "",
-    fallback_percent: int = 0,
-    fallback_clients: int = 0,
-    breaker: PolicySettings = True,
-    adaptive: PolicySettings = True,
-    concurrency: int | None = None,
-    own_account: bool = False,
+    fallback_percent: int | None = None,
+    fallback_clients: int | None = None,
+    breaker: PolicySettings | None = None,
+    adaptive: PolicySettings | None = None,
+    concurrency: int | str | None = None,
+    own_account: bool | None = None,
     each_agent: bool = False,
     nested: bool | None = None,
-) -> throttle_pb2.SetLimitRequest:
+) -> LimitEdit:
     """Convert the arguments of `ResourceManager.set_rate_limit`, or raise `InvalidRequest`."""
     given = zip(DIMENSIONS, (requests, tokens, input_tokens, output_tokens), strict=True)
-    rates = {key: _parse_rates(key, value) for key, value in given if value is not None}
-    if not rates and concurrency is None:
+    rates = {key: [] if value is None else _parse_rates(key, value) for key, value in given}
+    settings: dict[str, Any] = {}
+    for field, flag in (("own_account", own_account), ("nested", nested)):
+        if not isinstance(flag, bool | None):
+            raise InvalidRequest(field, "is not a boolean", "use true or false")
+        if flag is not None:
+            settings[field] = flag
+    if fallback_percent is not None:
+        settings["fallback_percent"] = check_count(fallback_percent, "fallback_percent", 0)
+    if fallback_clients is not None:
+        settings["fallback_clients"] = check_count(fallback_clients, "fallback_clients", 0)
+    elif fallback_percent == 0:
+        settings["fallback_clients"] = 0  # They have nothing left to share.
+    if concurrency is not None:
+        is_removed = is_none(concurrency)
+        settings["concurrency"] = 0 if is_removed else check_count(concurrency, "concurrency", 1)
+    policies = {
+        field: _parse_policy(policy, fields, field)
+        for field, policy, fields in (
+            ("breaker", breaker, BREAKER_FIELDS),
+            ("adaptive", adaptive, ADAPTIVE_FIELDS),
+        )
+        if policy is not None
+    }
+    bursts = {} if burst is None else _parse_bursts(burst)
+    if not (any(rates.values()) or bursts or settings or policies):
         raise InvalidRequest("requests", "no rate is given", 'pass one, e.g. requests="600/min"')
-    if not isinstance(own_account, bool):
-        raise InvalidRequest("own_account", "is not a boolean", "use true or false")
-    if not isinstance(nested, bool | None):
-        raise InvalidRequest("nested", "is not a boolean", "use true or false")
-    if burst is not None:
-        _check_keys(burst, rates, "burst")
-        for dimension, amount in burst.items():
-            rates[dimension][0].burst = check_count(amount, f"burst.{dimension}", 1)
-    breaker_fields = _parse_policy(breaker, BREAKER_FIELDS, "breaker")
-    adaptive_fields = _parse_policy(adaptive, ADAPTIVE_FIELDS, "adaptive")
-    limit = throttle_pb2.RateLimit(
-        **check_limit_key(name, quota, agent_id, each_agent),
-        rates=[rate for each in rates.values() for rate in each],
-        breaker=throttle_pb2.BreakerPolicy(**breaker_fields) if breaker_fields else None,
-        adaptive=throttle_pb2.AdaptivePolicy(**adaptive_fields) if adaptive_fields else None,
-        fallback_percent=check_count(fallback_percent, "fallback_percent", 0),
-        fallback_clients=check_count(fallback_clients, "fallback_clients", 0),
-        concurrency=0 if concurrency is None else check_count(concurrency, "concurrency", 1),
-        own_account=own_account,
-        nested=nested,
-    )
+    key = check_limit_key(name, quota, agent_id, each_agent)
+    return LimitEdit(key, rates, bursts, settings, policies)
+
+
+def build_set_rate_limit_request(name: str, **settings: Any) -> throttle_pb2.SetLimitRequest:
+    """Build a request that replaces a limit by exactly these arguments of `parse_limit_edit`."""
+    limit = parse_limit_edit(name, **settings).apply(throttle_pb2.RateLimit())
     return throttle_pb2.SetLimitRequest(limit=limit)
 
 
@@ -275,21 +288,53 @@ def check_count(value: object, field: str, lowest: int) -> int:
     return int(value)
 
 
-def _parse_rates(dimension: str, value: Any) -> list[throttle_pb2.BucketRate]:
-    """Parse one rate or a list of them, and return the shortest period first."""
-    texts = value if isinstance(value, (list, tuple)) else [value]
-    if not texts:
-        raise InvalidRequest(dimension, "is an empty list", "omit it, or add a rate")
-    rates = [parse_rate(text, field=dimension) for text in texts]
-    return [
-        throttle_pb2.BucketRate(dimension=dimension, amount=rate.count, period_ms=rate.period_ms)
-        for rate in sorted(rates, key=lambda rate: rate.period_ms)
-    ]
+def _parse_rates(dimension: str, value: Any) -> list[Change]:
+    changes = [_parse_change(text, dimension) for text in _as_list(value, dimension)]
+    periods = [each.period_ms for each in changes if each.amount]
+    if len(set(periods)) < len(periods):
+        raise InvalidRequest(dimension, "repeats a period", "give one rate for each period")
+    return changes
 
 
-def _parse_policy(settings: PolicySettings, fields: Mapping[str, str], path: str) -> dict[str, Any]:
+def _parse_bursts(bursts: Bursts) -> dict[str, list[Change]]:
+    _check_keys(bursts, DIMENSIONS, "burst")
+    return {
+        key: [_parse_burst(each, f"burst.{key}") for each in _as_list(value, f"burst.{key}")]
+        for key, value in bursts.items()
+    }
+
+
+def _parse_burst(value: Any, field: str) -> Change:
+    if isinstance(value, str) and (is_none(value) or PER.search(value)):
+        return _parse_change(value, field)
+    return Change(check_count(value, field, 1), 0)
+
+
+def _parse_change(text: Any, field: str) -> Change:
+    if isinstance(text, str) and is_none(text):
+        return Change(0, 0)
+    if period := removed_period(text):
+        try:
+            return Change(0, parse_rate(f"1/{period}", field=field).period_ms)
+        except InvalidRequest as error:
+            problem = f"{text!r:.40} has an unsupported period"
+            raise InvalidRequest(field, problem, error.remedy) from error
+    rate = parse_rate(text, field=field)
+    return Change(rate.count, rate.period_ms)
+
+
+def _as_list(value: Any, field: str) -> Sequence[Any]:
+    values = value if isinstance(value, list | tuple) else [value]
+    if not values:
+        raise InvalidRequest(field, "is an empty list", "omit it, or add a rate")
+    return values
+
+
+def _parse_policy(
+    settings: PolicySettings, fields: Mapping[str, str], path: str
+) -> bool | dict[str, int]:
     if isinstance(settings, bool):
-        return {} if settings else {"disabled": True}
+        return settings
     _check_keys(settings, fields, path)
     parsed = {}
     for key, value in settings.items():

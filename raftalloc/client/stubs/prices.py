@@ -6,25 +6,39 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
-from raftalloc.client.model.prices import Price, merge_prices, to_price_list
+from raftalloc.client.model.prices import Price, to_price_list
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.client.stubs.generated import AnalyticsService
+    from raftalloc.client.stubs.generated import AnalyticsService, UsageService
 
 ATTEMPTS_MAX: Final = 32
 """An attempt fails only because another change succeeded, so this many simultaneous ones all do."""
 
 
+async def read_change_time(usage: UsageService) -> int:
+    """Return the time from which a change applies: now, and after all usage that is recorded."""
+    from raftalloc.runtime.system import SystemClock
+
+    return max(
+        (await usage.utilization()).at_ms + 1, SystemClock().wall_ms()
+    )  # An idle cluster's clock lags.
+
+
 async def update_prices(
-    service: AnalyticsService, given: analytics_pb2.PriceList
+    service: AnalyticsService, given: analytics_pb2.PriceList, now_ms: int
 ) -> analytics_pb2.PriceList:
     """Merge prices, and any currency and time zone, into the cluster's list and return it."""
+    from raftalloc.client.model.price_edits import merge_prices  # Slow to import.
+
     added: list[Price] = [*given.rates, *given.token_rates]
     return await edit_prices(
-        service, lambda stored: merge_prices(stored, added), given.currency or None, given.timezone
+        service,
+        lambda stored: merge_prices(stored, added, now_ms),
+        given.currency or None,
+        given.timezone,
     )
 
 

@@ -2,70 +2,42 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
+from raftalloc.client.model.quota_edits import edit_quota_node
 from raftalloc.client.model.quotas import (
     definition_from_usage,
-    merge_quota_node,
     model_warnings,
-    put_budgets,
     shadowing_warnings,
     subtype_warnings,
-    update_quota_node,
 )
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.values.agent_ids import infer_agent_type
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from raftalloc.client.stubs.generated import QuotasService, UsageService
 
-_MERGE_ATTEMPTS: Final = 32
+_EDIT_ATTEMPTS: Final = 32
 _WARNINGS_MAX: Final = 5
-_Result = TypeVar("_Result")
 
 
-async def merge_quota(
-    quotas: QuotasService, name: str, settings: Mapping[str, Any]
-) -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage]:
-    """Change only the named kinds and settings of an existing quota, retrying after a conflict.
+async def edit_quota(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any], *, create: bool = True
+) -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage | None]:
+    """Change only what the settings name, and start again after a concurrent change.
 
-    Return the response and the previous usage.
+    Return the response and the previous usage. See `prepare_edit`.
     """
-
-    async def attempt() -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage]:
-        quota, known = await prepare_merge(quotas, name, settings)
-        return await apply_definition(quotas, quota), known
-
-    return await _retry_conflicts(attempt)
-
-
-async def set_budgets(
-    quotas: QuotasService, name: str, budgets: Mapping[str, Any]
-) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
-    """Replace only the budgets of the same kind and period, and create the quota if necessary.
-
-    Return the new definition and the previous usage, which is None if there was no quota.
-    """
-
-    async def attempt() -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
-        quota, known = await prepare_update(quotas, name, {})
-        put_budgets(quota, budgets)
-        await apply_definition(quotas, quota)
-        return quota, known
-
-    return await _retry_conflicts(attempt)
-
-
-async def _retry_conflicts(attempt: Callable[[], Awaitable[_Result]]) -> _Result:
-    attempts_left = _MERGE_ATTEMPTS
+    attempts_left = _EDIT_ATTEMPTS
     while True:
         attempts_left -= 1
+        quota, known = await prepare_edit(quotas, name, settings, create=create)
         try:
-            return await attempt()
+            return await apply_definition(quotas, quota), known
         except Rejected as error:
             if error.code != "QUOTA_CHANGED" or not attempts_left:
                 raise
@@ -130,31 +102,28 @@ async def _replace_adjustments(
         raise InvalidRequest(field, error.problem, error.remedy) from error
 
 
-async def prepare_update(
-    quotas: QuotasService, name: str, settings: Mapping[str, Any]
+async def prepare_edit(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any], *, create: bool = True
 ) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
-    """Return the updated definition, without applying it, and the current usage (None if new)."""
-    known = await _fetch_usage(quotas, name)
+    """Return the edited definition, without applying it, and the current usage (None if new).
+
+    With `create`, a quota that is not configured yet starts below the root. Without, an implicit one
+    stays where it is, and any other raises `Rejected` with UNKNOWN_QUOTA.
+    """
+    request = quotas_pb2.GetQuotaUsageRequest(agent_type=name)
+    known = (
+        await _fetch_usage(quotas, name)
+        if create
+        else (await quotas.get_quota_usage(request)).quota
+    )
     quota = definition_from_usage(known, name)
     if known is None or known.implicit:
         quota.allowance.MergeFrom(await fetch_defaults(quotas))
+    if known is not None and not create:
+        quota.parent = known.parent
     require_known_settings(f"quota {name}", quota)
-    update_quota_node(quota, settings)
+    edit_quota_node(quota, settings)
     return quota, known
-
-
-async def prepare_merge(
-    quotas: QuotasService, name: str, settings: Mapping[str, Any]
-) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage]:
-    """Return the merged definition, without applying it, and the current usage."""
-    response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
-    quota = definition_from_usage(response.quota, name)
-    if response.quota.implicit:
-        quota.parent = response.quota.parent
-        quota.allowance.MergeFrom(response.defaults)
-    require_known_settings(f"quota {name}", quota)
-    merge_quota_node(quota, settings)
-    return quota, response.quota
 
 
 async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:

@@ -6,7 +6,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2
-from raftalloc.client.stubs.quotas import merge_quota
+from raftalloc.client.stubs.quotas import edit_quota
 from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.integrations.kubernetes.apiserver.api import Api
 from raftalloc.integrations.kubernetes.apiserver.events import Recorder
@@ -110,7 +110,7 @@ def test_kubernetes_limits_are_enforced_in_the_tree(tenant):
             )
             assert "QUOTA" in str((await client.allocator.allocate(request)).rejected)
             changes = {"limits": {"cpu": 64, "api_quota": 5}, "weight": 2}
-            await merge_quota(client.quotas, tenant.name, changes)
+            await edit_quota(client.quotas, tenant.name, changes)
             await settles(tenant.limits, imported)
         tenant.plane.delete(f"{tenant.path}/b")
         async with tenant.controller(client):

@@ -1,7 +1,9 @@
-"""Commands say when they remove a limit, or set one that paces no calls."""
+"""`limit set` keeps what it does not name, and `quota set` says when a limit paces no calls."""
 
+import json
 import re
 import shlex
+import uuid
 
 import pytest
 from typer.testing import CliRunner
@@ -36,10 +38,14 @@ def run(cluster, monkeypatch):
         "--adaptive off",
     ],
 )
-def test_limit_set_prints_what_it_removed(run, setting):
-    run(f"limit set llama requests=600/min {setting}")
-    assert "removed" not in run(f"limit set llama requests=700/min {setting}")
-    assert f"removed: {setting} (" in run("limit set llama requests=100000/min")
+def test_limit_set_keeps_the_settings_that_it_omits(run, setting):
+    def stored(name, words):
+        shown = json.loads(run(f"limit set {name} {words} --json"))
+        return shown["status"]["limit"] | {"name": ""}
+
+    edited, direct = (f"{way}-{uuid.uuid4().hex}" for way in ("edited", "direct"))
+    stored(edited, f"requests=600/min {setting}")
+    assert stored(edited, "requests=700/min") == stored(direct, f"requests=700/min {setting}")
 
 
 @pytest.mark.parametrize(

@@ -95,9 +95,10 @@ def test_reports_and_budgets_follow_the_bill(run, embedded):
             )
             await assert_cost(0.678, 0)
             await manager.update_prices(token_rates={"openai": {"output_tokens": 30}})
-            assert len((await manager.get_prices()).token_rates) == 3
-            assert (await manager.analyze_cost()).total == pytest.approx(0.753)
-            assert (await manager.get_quota_usage("research")).budgets[0].spent == 0.678
+            assert len((await manager.get_prices()).token_rates) == 5
+            await assert_cost(0.678, 0)
+            await call(usage=TokenUsage(output=1000))
+            await assert_cost(0.708, 0)
 
     run(scenario(), timeout=120)
 

@@ -50,7 +50,7 @@ def test_update_keeps_omitted_settings(session):
 def test_concurrent_updates_lose_nothing(session):
     async def scenario(manager):
         await manager.set_quota("a", {})
-        stale, _ = await quotas.prepare_merge(manager.client.quotas, "a", {"limits": {"gpu": 1}})
+        stale, _ = await quotas.prepare_edit(manager.client.quotas, "a", {"limits": {"gpu": 1}})
         await manager.set_quota("a", {"cpu": 1})
         with pytest.raises(Rejected) as caught:
             await quotas.apply_definition(manager.client.quotas, stale)
@@ -68,7 +68,6 @@ def test_surprising_changes_are_logged(session, caplog):
         await manager.set_quota("a", {}, parent="team")
         assert "quota " not in caplog.text
         await manager.set_quota("a", {"disk": 1})
-        assert "quota a moved from team to root" in caplog.text
         assert "the limit on disk does not cover disk.ssd" in caplog.text
 
     session(scenario)

@@ -17,17 +17,16 @@ from raftalloc.cli.commands.accounting.usage import read_rates
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.client.model.names import check_name
+from raftalloc.client.model.price_edits import merge_prices
 from raftalloc.client.model.prices import (
-    FROM,
     Price,
     build_price_list,
-    merge_prices,
     parse_token_rates,
     price_key,
     to_price_list,
 )
 from raftalloc.client.model.usage import parse_rates
-from raftalloc.client.stubs.prices import edit_prices, rewrite_prices
+from raftalloc.client.stubs.prices import edit_prices, read_change_time, rewrite_prices
 from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
@@ -48,10 +47,6 @@ Effective = Annotated[
 ]
 
 _EXAMPLE: Final = "for example: cpu=0.04 gpu:a100=3.5 openai:input_tokens=2.5"
-_ALL_TIME: Final = (
-    "Reports use the new prices for all time; pass --effective DATE to leave earlier usage as it "
-    "was. Budgets are not charged again."
-)
 
 app = typer.Typer(no_args_is_help=True, help="Manage the prices of resources and API tokens.")
 
@@ -82,7 +77,11 @@ def set_prices(
     model: Model = "",
     effective: Effective = "",
 ) -> None:
-    """Add or change prices, keeping the others. Without --effective, they reprice past reports too."""
+    """Add or change prices, keeping the others.
+
+    A changed price applies from now, and the first price for some usage also
+    prices its past. To correct a mistyped price, give a past --effective date.
+    """
     if not (words or timezone) and rates is None and currency is None:
         raise InvalidRequest("NAME=PRICE", "is missing", _EXAMPLE)
     given: dict[tuple[str, ...], Price] = {}
@@ -102,19 +101,19 @@ def set_prices(
     for price in added:
         price.effective_ms = price.effective_ms or effective_ms
     before = analytics_pb2.PriceList()
+    now_ms = connection.call(lambda client: read_change_time(client.usage))
 
     def rewrite(stored: analytics_pb2.PriceList) -> analytics_pb2.PriceList:
         before.CopyFrom(stored)
         return to_price_list(
-            merge_prices(_all_prices(stored), added),
+            merge_prices(_all_prices(stored), added, now_ms),
             stored.currency if currency is None else currency,
             timezone or listed.timezone or stored.timezone,
         )
 
     changed = connection.call(lambda client: rewrite_prices(client.analytics, rewrite))
-    _show(connection, changed, _ALL_TIME if added and not effective_ms else "", only=added)
+    _show(connection, changed, only=added)
     _warn_about_currency(before.currency, changed.currency)
-    _warn_about_deleted_dates(_all_prices(before), _all_prices(changed))
 
 
 def _warn_about_currency(before: str, after: str) -> None:
@@ -125,36 +124,6 @@ def _warn_about_currency(before: str, after: str) -> None:
             note=f"to undo, run `raftalloc price set --currency {shlex.quote(before)}`",
             error=True,
         )
-
-
-def _warn_about_deleted_dates(before: list[Price], after: list[Price]) -> None:
-    kept = {(price_key(each), each.effective_ms) for each in after}
-    keys = {price_key(each) for each in before if (price_key(each), each.effective_ms) not in kept}
-    if not keys:
-        return
-    output.print_line(
-        "warning: a price without a date deleted the dated prices of its name. To restore the "
-        "earlier prices, run these commands, and then repeat yours with --effective DATE:",
-        error=True,
-    )
-    # An undated price goes first, or it would delete the others again.
-    for price in sorted(before, key=lambda each: each.effective_ms):
-        if price_key(price) in keys:
-            output.print_line(f"  {_command_to_set(price)}", error=True)
-
-
-def _command_to_set(price: Price) -> str:
-    words = ["set", f"{_format_name(price)}={_format_amount(price)}"]
-    if isinstance(price, analytics_pb2.TokenRate):
-        if price.dimension == LIST:
-            words = ["import", price.provider, "--provider", price.source]
-        elif price.source:
-            words[-1] += FROM + price.source
-        if price.model:
-            words += ["--model", price.model]
-    if price.effective_ms:
-        words += ["--effective", _format_date(price)]
-    return shlex.join(["raftalloc", "price", *words])
 
 
 @app.command("import")
@@ -176,7 +145,8 @@ def import_prices(
 ) -> None:
     """Bill calls at the provider's list prices in USD, from genai-prices. Works offline.
 
-    A price that you set is kept, unless you name its model.
+    A changed price applies from now. A price that you set is kept, unless you
+    name its model.
     """
     with needs_extra("raftalloc price import", "llm", "genai_prices"):
         from raftalloc.integrations.llm import list_prices as source
@@ -193,14 +163,15 @@ def import_prices(
         if currency.upper() not in LIST_CURRENCIES:
             problem = f"is {quote(currency)}, but list prices are in {source.CURRENCY}"
             raise InvalidRequest("currency", problem, "convert them and use `raftalloc price set`")
-        return await edit_prices(client.analytics, imported.merge_into, currency)
+        now_ms = await read_change_time(client.usage)
+        return await edit_prices(
+            client.analytics, lambda stored: imported.merge_into(stored, now_ms), currency
+        )
 
     def print_text() -> None:
         output.print_line(f"Models priced from {source.SOURCE}: {len(by_model)}.")
         for note in imported.notes():
             output.print_line(note)
-        if not effective_ms:
-            output.print_wrapped(_ALL_TIME)
 
     connection.show(connection.call(update), print_text)
 
@@ -278,7 +249,6 @@ def _parse(name: str, amount: str, model: str) -> Price:
 def _show(
     connection: Connection,
     prices: analytics_pb2.PriceList,
-    note: str = "",
     only: list[Price] | None = None,
 ) -> None:
     """Print the list. With `only`, imported prices are left out unless they are of those models."""
@@ -316,8 +286,6 @@ def _show(
             shown = [any(cells) for cells in zip(*rows, strict=True)]
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
             output.print_table(output.table("", titles, cells, ("IMPORTED",)))
-            if note:
-                output.print_wrapped(note)
         elif not prices.token_rates:
             output.print_line("No prices are set.", note=_EXAMPLE)
         if hidden := len(prices.token_rates) - len(token_rates):

@@ -6,8 +6,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.analytics_pb2 import TokenRate
-from raftalloc.client.model.prices import Price, merge_prices, price_key
+from raftalloc.client.model.price_edits import merge_prices, prices_in_force
+from raftalloc.client.model.prices import Price, price_key
 from raftalloc.core.model.accounting.costs import LIST, TOKEN_PRICES_MAX
+from raftalloc.core.model.quotas.periods import TOKENS
+from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -35,7 +38,7 @@ class ImportedPrices:
     _kept_models: set[str] = field(default_factory=set)
     _has_flat: bool = True
 
-    def merge_into(self, stored: list[Price]) -> list[Price]:
+    def merge_into(self, stored: list[Price], now_ms: int) -> list[Price]:
         """Return the new price list. Raises `InvalidRequest` if it would be too long."""
         own = [
             each for each in stored if isinstance(each, TokenRate) and each.provider == self.limit
@@ -45,9 +48,9 @@ class ImportedPrices:
         if self.lenders:
             self._has_flat = True
             self._kept_models = set()
-            merged = self._merge(stored, own, self.flat)
+            merged = self._merge(stored, own, self.flat, now_ms)
         else:
-            merged = self._merge_all(stored, own)
+            merged = self._merge_all(stored, own, now_ms)
         if (count := _count(merged)) > TOKEN_PRICES_MAX:
             problem = f"the list would have {count} API prices, and holds {TOKEN_PRICES_MAX}"
             raise InvalidRequest("MODEL", problem, "name only the models that you use")
@@ -67,7 +70,7 @@ class ImportedPrices:
         lender = self.lenders.get(model, model)
         return self.provider if lender == model else f"{self.provider}:{lender}"
 
-    def _merge_all(self, stored: list[Price], own: list[TokenRate]) -> list[Price]:
+    def _merge_all(self, stored: list[Price], own: list[TokenRate], now_ms: int) -> list[Price]:
         listed = {price_key(each): each.micros_per_million for each in self.flat}
         # A price that equals the list's is from an import under older rules.
         self._kept_models = {each.model for each in self.flat} & {
@@ -83,21 +86,29 @@ class ImportedPrices:
             source=self.provider,
             effective_ms=self.effective_ms,
         )
-        merged = self._merge(stored, own, [marker, *flat])
+        merged = self._merge(stored, own, [marker, *flat], now_ms)
         self._has_flat = len(flat) <= FLAT_PRICES_MAX and _count(merged) <= TOKEN_PRICES_MAX
         if self._has_flat:
             return merged
         present = {each.model for each in own}
-        return self._merge(stored, own, [marker, *(each for each in flat if each.model in present)])
+        return self._merge(
+            stored, own, [marker, *(each for each in flat if each.model in present)], now_ms
+        )
 
     def _merge(
-        self, stored: list[Price], own: list[TokenRate], new: list[TokenRate]
+        self, stored: list[Price], own: list[TokenRate], new: list[TokenRate], now_ms: int
     ) -> list[Price]:
         """Add prices. Dated ones that change nothing would only fill the list."""
-        if not self.effective_ms:  # A price left over in another dimension would keep a model flat.
-            models = {each.model for each in new if each.model and each.source}
-            replaced = {price_key(each) for each in own if each.model in models}
-            return merge_prices([each for each in stored if price_key(each) not in replaced], new)
+        if not self.effective_ms:
+            leftovers = list(_take_over(own, new, now_ms))
+            # A total cannot share a date with its parts, and they must come later to override it.
+            totals = [each for each in leftovers if each.dimension == TOKENS]
+            others = [each for each in leftovers if each.dimension != TOKENS]
+            if totals:
+                return merge_prices(
+                    merge_prices(stored, totals, now_ms), [*new, *others], now_ms + 2
+                )
+            return merge_prices(stored, [*new, *others], now_ms)
         in_force = _latest([each for each in own if each.effective_ms < self.effective_ms])
         replaced = {price_key(each) for each in own if each.effective_ms == self.effective_ms}
         changes = [
@@ -105,7 +116,27 @@ class ImportedPrices:
             for each in new
             if price_key(each) in replaced or _value(in_force.get(price_key(each))) != _value(each)
         ]
-        return merge_prices(stored, changes)
+        return merge_prices(stored, changes, now_ms)
+
+
+def _take_over(own: list[TokenRate], new: list[TokenRate], now_ms: int) -> Iterator[TokenRate]:
+    """Yield successors for the prices that imported models have in dimensions that the list lacks.
+
+    A price that the operator set would keep its model at flat prices, and a request fee would stay.
+    """
+    sources = {each.model: each.source for each in new if each.model}
+    listed = set(map(price_key, new))
+    for key, old in prices_in_force(own, now_ms).items():
+        if not isinstance(old, TokenRate) or old.model not in sources or key in listed:
+            continue
+        if old.dimension == REQUESTS or old.source != sources[old.model]:
+            yield TokenRate(
+                provider=old.provider,
+                model=old.model,
+                dimension=old.dimension,
+                micros_per_million=0 if old.dimension == REQUESTS else old.micros_per_million,
+                source=sources[old.model],
+            )
 
 
 def _latest(rates: list[TokenRate]) -> dict[tuple[str, ...], TokenRate]:

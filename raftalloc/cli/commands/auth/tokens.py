@@ -18,6 +18,7 @@ from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.handles.access import issue_token
 from raftalloc.client.model.budgets import format_budgets
 from raftalloc.client.model.quota_diff import diff_quotas
+from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs import quotas
 from raftalloc.errors import Forbidden
 
@@ -79,7 +80,11 @@ def _set_up_team(connection: Connection, name: str, budgets: dict[str, list[str]
     is_bound = any(
         (each.role, each.quota, each.pool) == ("agent", name, "") for each in bindings or ()
     )
-    quota, known = connection.call(lambda client: quotas.set_budgets(client.quotas, name, budgets))
+    settings = {"budgets": budgets}
+    response, known = connection.call(
+        lambda client: quotas.edit_quota(client.quotas, name, settings)
+    )
+    quota = definition_from_usage(response.quota, name)
     if not is_bound:
         request = pb.BindRequest(binding=pb.Binding(principal=name, role="agent", quota=name))
         connection.call(lambda client: client.access.bind(request))

@@ -9,19 +9,19 @@ import typer
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.limit import tables
-from raftalloc.cli.commands.limit.removals import read_replaced, removed_settings
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.suggestions import reject_resource_limits
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.rate_limits import (
     DIMENSIONS,
     PolicySettings,
-    build_set_rate_limit_request,
     check_count,
     check_limit_key,
     covers_everyone,
+    parse_limit_edit,
     pattern_warnings,
 )
+from raftalloc.client.stubs.rate_limits import edit_limit
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.change_warnings import check_limits
 
@@ -50,18 +50,20 @@ def set_limit(
     connection: Connection,
     name: Provider,
     rates: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             metavar="DIMENSION=RATE",
             help="Rates of requests, tokens, input_tokens or output_tokens, such as requests=600/min. "
-            "Repeat a dimension to limit several periods. concurrency=N caps the calls in flight.",
+            "Repeat a dimension to limit several periods. concurrency=N caps the calls in flight. "
+            "requests=none/day removes one rate, and requests=none or concurrency=none all of that name.",
         ),
-    ],
+    ] = None,
     burst: Annotated[
         list[str] | None,
         typer.Option(
             metavar="DIMENSION=N",
-            help="Bucket size for the dimension's shortest period; repeatable. Default: the rate's count.",
+            help="Bucket size for the shortest period that you name, or for its own as in requests=500/day; "
+            "repeatable. Default, which `none` restores: the rate's count.",
         ),
     ] = None,
     quota: Quota = "",
@@ -80,7 +82,7 @@ def set_limit(
         typer.Option(
             metavar="KEY=VALUE",
             help="Circuit breaker setting: failure_percent, minimum_calls, window, open_for or probes; "
-            "repeatable. `off` disables the breaker.",
+            "repeatable. `off` disables the breaker, and `on` restores its defaults.",
         ),
     ] = None,
     adaptive: Annotated[
@@ -88,30 +90,32 @@ def set_limit(
         typer.Option(
             metavar="KEY=VALUE",
             help="Setting for slowing down after a 429: min_percent, decrease_percent, increase_percent "
-            "or interval; repeatable. `off` keeps the full rate.",
+            "or interval; repeatable. `off` keeps the full rate, and `on` restores the defaults.",
         ),
     ] = None,
     fallback_percent: Annotated[
-        int, typer.Option(help="Percentage of each rate to set aside for use without a quorum.")
-    ] = 0,
+        int | None,
+        typer.Option(help="Percentage of each rate to set aside for use without a quorum."),
+    ] = None,
     fallback_clients: Annotated[
-        int,
+        int | None,
         typer.Option(
             help="Number of clients that share the fallback rate. Default: 8.", show_default=False
         ),
-    ] = 0,
+    ] = None,
     own_account: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--own-account",
+            "--own-account/--no-own-account",
             help="Keep the provider errors of --quota, --agent or each agent apart from those of other callers.",
+            show_default=False,
         ),
-    ] = False,
+    ] = None,
 ) -> None:
-    """Create or replace a rate limit.
+    """Create or change a rate limit.
 
-    Settings that you omit return to their defaults, except for --nested.
-    Replacing a limit does not refill it.
+    Only the dimensions, periods and settings that you name change. A change
+    does not refill the limit.
 
     Examples:
       # Share the rate limits of one account among all callers
@@ -121,6 +125,7 @@ def set_limit(
       # Let each agent have at most four calls in flight
       raftalloc limit set openai concurrency=4 --each-agent
     """
+    rates = rates or []
     reject_resource_limits(name, rates, "rates")
     by_dimension: dict[str, Any] = {}
     caps = [word for word in rates if word.startswith("concurrency=")]
@@ -128,11 +133,17 @@ def set_limit(
     for dimension, rate in _split_pairs(rates, "rates", "requests=600/min"):
         if dimension != "concurrency":
             by_dimension.setdefault(_check_dimension(dimension, "rates"), []).append(rate)
-    bursts = _parse_counts(burst or (), "burst")
-    for dimension in bursts:
-        if dimension not in by_dimension:
-            raise InvalidRequest("burst", f"{dimension} has no rate", f"add {dimension}=RATE")
-    request = build_set_rate_limit_request(
+    bursts: dict[str, list[int | str]] = {}
+    for dimension, size in _split_pairs(burst or (), "burst", "requests=50"):
+        bursts.setdefault(_check_dimension(dimension, "burst"), []).append(_to_integer(size))
+    if not (rates or burst or breaker or adaptive) and {
+        fallback_percent,
+        fallback_clients,
+        own_account,
+        nested,
+    } == {None}:
+        raise InvalidRequest("DIMENSION=RATE", "is missing", "for example, requests=600/min")
+    edit = parse_limit_edit(
         name,
         **by_dimension,
         burst=bursts,
@@ -142,20 +153,17 @@ def set_limit(
         adaptive=_parse_policy(adaptive, "adaptive", "min_percent=25, or off"),
         fallback_percent=fallback_percent,
         fallback_clients=fallback_clients,
-        concurrency=None if concurrency is None else check_count(concurrency, "concurrency", 1),
+        concurrency=concurrency,
         own_account=own_account,
         each_agent=each_agent,
         nested=nested,
     )
-    replaced = connection.call(lambda client: read_replaced(client, request.limit))
-    response = connection.call(lambda client: client.throttle.set_limit(request))
+    response = connection.call(lambda client: edit_limit(client.throttle, edit))
     connection.show(response, lambda: tables.print_limit(response.status))
-    if removed := ", ".join(removed_settings(replaced, request.limit)):
-        note = "`limit set` replaces the whole limit, so repeat the settings to keep"
-        output.print_line(f"removed: {removed}", note=note, error=connection.as_json)
-    for warning in pattern_warnings(request.limit):
+    key = throttle_pb2.RateLimit(**edit.key)
+    for warning in pattern_warnings(key):
         output.print_line(f"warning: {warning}", error=True)
-    if not covers_everyone(request.limit):
+    if not covers_everyone(key):
         _warn_if_teams_are_refused(connection, name)
 
 
@@ -287,12 +295,13 @@ def _parse_settings(words: Sequence[str], field: str, example: str) -> dict[str,
     for key, value in _split_pairs(words, field, example):
         if key in settings:
             raise InvalidRequest(field, f"{key!r:.40} is specified twice", "specify it once")
-        settings[key] = (
-            int(value)
-            if value.removeprefix("-").isdecimal() and len(value) <= _DIGITS_MAX
-            else value
-        )
+        settings[key] = _to_integer(value)
     return settings
+
+
+def _to_integer(text: str) -> int | str:
+    """Convert a whole number, and leave any other text for the setting's own parser."""
+    return int(text) if text.removeprefix("-").isdecimal() and len(text) <= _DIGITS_MAX else text
 
 
 def _parse_counts(words: Sequence[str], field: str) -> dict[str, int]:
@@ -302,10 +311,10 @@ def _parse_counts(words: Sequence[str], field: str) -> dict[str, int]:
     }
 
 
-def _parse_policy(words: list[str] | None, field: str, example: str) -> PolicySettings:
-    if words == ["off"]:
-        return False
-    return _parse_settings(words, field, example) if words else True
+def _parse_policy(words: list[str] | None, field: str, example: str) -> PolicySettings | None:
+    if words in (["on"], ["off"]):
+        return words == ["on"]
+    return _parse_settings(words, field, example) if words else None
 
 
 def _check_dimension(name: str, field: str) -> str:

@@ -25,7 +25,7 @@ _HOUR_MS: Final = 3_600_000
 def note_unpaced_rates(
     connection: Connection, quota: quotas_pb2.QuotaNode, changed: Collection[str]
 ) -> None:
-    """Give the command that paces calls, unless it would replace a rate limit of the quota."""
+    """Give the command that paces calls, unless the quota has a rate limit already."""
     kinds = [kind for kind in changed if rate_period_ms(kind) and kind in quota.limits]
     paced = connection.call(lambda client: _paced_names(client, quota.name)) if kinds else ()
     for kind in kinds:

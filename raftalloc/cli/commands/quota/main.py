@@ -29,7 +29,7 @@ from raftalloc.client.model.budgets import (
     parse_unit_seconds,
 )
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quota_diff import diff_quotas, dropped_periods, format_settings
+from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs import quotas
 from raftalloc.config.quotas import load_quota_file
@@ -58,6 +58,17 @@ AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="Agent type or qu
 
 File = Annotated[
     Path, typer.Argument(metavar="FILE", help="Quota or configuration file, in TOML or YAML.")
+]
+Limits = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="KIND=AMOUNT",
+        help="Limits to change. 0 forbids a kind, KIND=none removes its limit, and `none` removes all "
+        "limits. api_quota=10000/day caps use in that period.",
+    ),
+]
+Parent = Annotated[
+    str, typer.Option(help="Parent quota group. Default: unchanged, or root for a new quota.")
 ]
 Weight = Annotated[
     str, typer.Option(help="Fair-share weight, such as 2 or 0.5. Default: unchanged.")
@@ -105,25 +116,16 @@ def set_quota(
     connection: Connection,
     rules: QuotaOptions,
     agent_type: AgentType,
-    limits: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="KIND=AMOUNT",
-            help="Limits, replacing all current ones. Unlisted kinds are unlimited, 0 forbids a kind, "
-            "and `none` clears all limits. api_quota=10000/day caps use in that period. Default: unchanged.",
-        ),
-    ] = None,
-    parent: Annotated[
-        str, typer.Option(help="Parent quota group. Default: unchanged, or root for a new quota.")
-    ] = "",
+    limits: Limits = None,
+    parent: Parent = "",
     weight: Weight = "",
     diff: Diff = False,
 ) -> None:
     """Create or change a quota.
 
-    Each setting you pass is replaced in full; the others are unchanged. `none`
-    clears --budget or --nominal. A name alone creates a quota group with no
-    limits. To change one limit and keep the rest, use `quota update`.
+    Only the kinds, periods and settings that you name change. KIND=none removes
+    a kind, --budget cost=none/day removes one period, and `none` alone clears
+    the limits or an option. A name alone creates a quota group with no limits.
 
     Budgets and their enforcement, the weight, --refuse-unknown and a limit of 0
     also apply to LLM calls and rate limiters. The other settings apply only to
@@ -138,69 +140,53 @@ def set_quota(
       raftalloc quota set vision --nominal gpu=2 --weight 2
     """
     settings = options.collect_settings(rules, limits, parent, weight)
-    name = check_name(agent_type, field="TYPE")
-    if not settings and connection.call(lambda client: quotas.is_configured(client.quotas, name)):
-        raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
+    _edit(connection, agent_type, settings, diff=diff, create=True)
 
-    quota, before = connection.call(
-        lambda client: quotas.prepare_update(client.quotas, name, settings)
-    )
+
+@app.command("update", hidden=True)
+@cluster_command
+def update_quota(
+    connection: Connection,
+    rules: QuotaOptions,
+    agent_type: AgentType,
+    limits: Limits = None,
+    parent: Parent = "",
+    weight: Weight = "",
+    diff: Diff = False,
+) -> None:
+    """Change a quota like `raftalloc quota set`, but fail if it does not exist."""
+    settings = options.collect_settings(rules, limits, parent, weight)
+    _edit(connection, agent_type, settings, diff=diff, create=False)
+
+
+def _edit(
+    connection: Connection,
+    agent_type: str,
+    settings: Mapping[str, Any],
+    *,
+    diff: bool,
+    create: bool,
+) -> None:
+    name = check_name(agent_type, field="TYPE")
+    if not settings and (
+        not create or connection.call(lambda client: quotas.is_configured(client.quotas, name))
+    ):
+        raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
     if diff:
-        return _print_quota_diff(connection, quota, before)
-    response = connection.call(lambda client: quotas.apply_definition(client.quotas, quota))
+        quota, before = connection.call(
+            lambda client: quotas.prepare_edit(client.quotas, name, settings, create=create)
+        )
+        _print_quota_diff(connection, quota, before)
+        return
+    response, before = connection.call(
+        lambda client: quotas.edit_quota(client.quotas, name, settings, create=create)
+    )
     _print_change(connection, response, settings)
     is_new = before is None or before.implicit
     _warn(
         connection.call(lambda client: quotas.check_namesakes(client.quotas, name, is_new=is_new))
     )
     warn_about_budgets(connection, name, before, response.quota.allowance)
-    rows = _diff_quota(quota, before)
-    if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
-        note = "`raftalloc quota update` keeps what it does not name"
-        output.print_line(f"removed: {', '.join(removed)}", note=note, error=connection.as_json)
-    return _print_dropped_periods(connection, before, response.quota)
-
-
-@app.command("update")
-@cluster_command
-def update_quota(
-    connection: Connection,
-    rules: QuotaOptions,
-    agent_type: AgentType,
-    limits: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="KIND=AMOUNT", help="Limits to change. KIND=none removes one."),
-    ] = None,
-    parent: Annotated[str, typer.Option(help="Parent quota group. Default: unchanged.")] = "",
-    weight: Weight = "",
-    diff: Diff = False,
-) -> None:
-    """Change some limits of a quota and keep the rest.
-
-    The change is atomic. Options such as --nominal also keep the kinds that you
-    do not name.
-    """
-    settings = options.collect_settings(rules, limits, parent, weight)
-    name = check_name(agent_type, field="TYPE")
-    if not settings:
-        raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
-    quota, before = connection.call(
-        lambda client: quotas.prepare_merge(client.quotas, name, settings)
-    )
-    if diff:
-        return _print_quota_diff(connection, quota, before)
-    response, _ = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
-    _print_change(connection, response, settings)
-    warn_about_budgets(connection, name, before, response.quota.allowance)
-    return _print_dropped_periods(connection, before, response.quota)
-
-
-def _print_dropped_periods(
-    connection: Connection, before: quotas_pb2.QuotaUsage | None, after: quotas_pb2.QuotaUsage
-) -> None:
-    if before is not None and (dropped := list(dropped_periods(before.allowance, after.allowance))):
-        note = "to keep the budgets of several periods, name them all"
-        output.print_line(f"removed: {', '.join(dropped)}", note=note, error=connection.as_json)
 
 
 def _print_change(

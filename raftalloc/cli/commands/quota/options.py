@@ -10,13 +10,12 @@ import typer
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.cli.arguments import split_amounts
+from raftalloc.client.model.removals import NONE
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-NONE: Final = "none"
-"""Option value that clears a setting."""
 _PANEL: Final = "Quota settings (unchanged unless passed; `none` clears)"
 
 

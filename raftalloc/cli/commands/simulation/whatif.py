@@ -24,6 +24,7 @@ from raftalloc.api.v1 import (
     fleet_pb2,
     pools_pb2,
     queue_pb2,
+    quotas_pb2,
     reservations_pb2,
     simulation_pb2,
     usage_pb2,
@@ -55,6 +56,7 @@ from raftalloc.cli.registry import build_program, strip_error_prefix
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import parse_adjustment
+from raftalloc.client.model.quota_edits import edit_quota_node
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
@@ -123,7 +125,10 @@ def what_if(
         lines += _read_lines(file)
     at_index, at_time_ms = moment.resolve(connection)
     pools = _read_pools(connection, lines, at_index, at_time_ms)
-    steps = parse_steps(lines, now_ms=_now_ms(connection, lines), pools=pools)
+    definitions = _read_quotas(connection, lines, at_index, at_time_ms)
+    steps = parse_steps(
+        lines, now_ms=_now_ms(connection, lines), pools=pools, definitions=definitions
+    )
     request = simulation_pb2.WhatIfRequest(steps=steps, at_index=at_index, at_time_ms=at_time_ms)
     timeout = max(connection.timeout, TIMEOUT_SECONDS)
 
@@ -168,6 +173,17 @@ def _read_pools(
     request = pools_pb2.ListPoolsRequest(at_index=at_index, at_time_ms=at_time_ms)
     response = connection.call(lambda client: client.pools.list_pools(request))
     return [each.spec for each in response.pools]
+
+
+def _read_quotas(
+    connection: Connection, lines: Sequence[str], at_index: int, at_time_ms: int
+) -> list[quotas_pb2.QuotaNode]:
+    """Return the definitions that `quota` steps change, without a call if there is no such step."""
+    if not any(line.split()[:1] == ["quota"] for line in lines):
+        return []
+    request = quotas_pb2.ListQuotasRequest(at_index=at_index, at_time_ms=at_time_ms)
+    response = connection.call(lambda client: client.quotas.list_quotas(request))
+    return [quotas.definition_from_usage(each, each.agent_type) for each in response.quotas]
 
 
 def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfResponse) -> None:
@@ -289,11 +305,15 @@ _steps: dict[str, Callable[..., None]] = {}
 
 
 def parse_steps(
-    lines: Iterable[str], *, now_ms: int, pools: Iterable[pools_pb2.PoolSpec] = ()
+    lines: Iterable[str],
+    *,
+    now_ms: int,
+    pools: Iterable[pools_pb2.PoolSpec] = (),
+    definitions: Iterable[quotas_pb2.QuotaNode] = (),
 ) -> list[Step]:
     """Parse one step per line, ignoring blank lines and comments.
 
-    `pools` has the definitions before the first step.
+    `pools` and `definitions` have the pools and quotas before the first step.
 
     Raises:
         InvalidRequest: A step is invalid. The field names the step.
@@ -301,6 +321,8 @@ def parse_steps(
     _clock["now_ms"] = now_ms
     _pools.clear()
     _pools.update((spec.name, spec) for spec in pools)
+    _quotas.clear()
+    _quotas.update((each.name, each) for each in definitions)
     steps = []
     for number, line in enumerate(lines, 1):
         try:
@@ -358,6 +380,8 @@ _clock: dict[str, int] = {"now_ms": 0}
 """Reference time for relative timestamps such as `+10m`."""
 _pools: dict[str, pools_pb2.PoolSpec] = {}
 """Pool definitions after the steps parsed so far."""
+_quotas: dict[str, quotas_pb2.QuotaNode] = {}
+"""Quota definitions after the steps parsed so far."""
 
 
 @_register_step("submit")
@@ -530,9 +554,15 @@ def quota(
     parent: Annotated[str, typer.Option()] = "",
     weight: Annotated[str, typer.Option()] = "",
 ) -> Step:
-    """Replace the given settings of a quota, keeping the others."""
+    """Create or change a quota, keeping the kinds, periods and settings that are not named."""
     values = options.collect_settings(rules, limits, parent, weight)
-    definition = quotas.parse_quota_node(agent_type, values, path="")
+    definition = _quotas.setdefault(agent_type, quotas_pb2.QuotaNode(name=agent_type))
+    edit_quota_node(definition, values)
+    if values.keys() & {
+        "limits",
+        "budgets",
+    }:  # A cap such as api_quota=10000/day is stored in both.
+        values |= dict.fromkeys(("limits", "budgets"))
     names = map(quotas.api_name, values)
     return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=definition, given=names))
 
@@ -545,6 +575,8 @@ def rule(
 ) -> Step:
     """Add an adjustment rule, as in `rule risk 'waits>5m: limit+20%, for=10m'`."""
     adjustment = parse_adjustment(name, text, field="RULE")
+    if agent_type in _quotas:
+        edit_quota_node(_quotas[agent_type], {"adjustments": {name: text}})
     return Step(
         adjust_quota=simulation_pb2.AdjustQuotaStep(agent_type=agent_type, adjustment=adjustment)
     )

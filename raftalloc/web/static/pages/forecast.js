@@ -88,7 +88,7 @@ function kindPanel(forecast, startMs, stepMs) {
 }
 
 function forecastTable(budgets) {
-  if (!budgets.length) return empty("No quota in this view has a budget for its total.", "raftalloc quota update NAME --budget cost=500/month");
+  if (!budgets.length) return empty("No quota in this view has a budget for its total.", "raftalloc quota set NAME --budget cost=500/month");
   const amount = ({ unit, budget_hours, left_hours }) => {
     const format = unit === "cost" ? money : number;
     return [`${format(left_hours)} of ${format(budget_hours)} `, !unit && muted("unit-hours")];

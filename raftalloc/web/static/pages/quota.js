@@ -68,7 +68,7 @@ function hiddenBudgets(name, ancestors) {
 }
 
 function budgets(name, rows) {
-  if (!rows.length) return empty("No budget limits this quota's total.", "raftalloc quota update NAME --budget cost=500/month");
+  if (!rows.length) return empty("No budget limits this quota's total.", "raftalloc quota set NAME --budget cost=500/month");
   return budgetTable(rows, rows.some((row) => row.quota !== name) && ["Quota", budgetOwner]);
 }
 

@@ -1,6 +1,8 @@
-"""`raftalloc price set` warns when it rewrites past bills."""
+"""`raftalloc price set` leaves past bills as they were."""
 
 import pytest
+
+from raftalloc import TokenUsage
 
 pytestmark = pytest.mark.slow
 
@@ -11,13 +13,21 @@ def test_only_a_change_of_currency_warns_that_nothing_is_converted(cli):
     assert "past bill is converted" in cli("price set --currency EUR").stderr
 
 
-def test_printed_commands_restore_the_prices_that_an_undated_one_deleted(cli, replica):
-    for command in "price set gpu:a100={}", "price set 'llm:tokens={} from openai' --model 'a;b'":
-        cli(command.format(3))
-        assert cli(command.format(2.5) + " --effective 2026-01-15").stderr == ""
-        before = replica.get_prices()
-        warning, *remedies = cli(command.format(1)).stderr.splitlines()
-        assert "--effective" in warning
-        for remedy in remedies:
-            cli(remedy.removeprefix("  raftalloc "))
-        assert replica.get_prices() == before
+def test_a_changed_price_applies_from_now_and_a_past_date_corrects_it(cli, replica):
+    def call():
+        replica.rate_limiter("bill").acquire().settle(usage=TokenUsage(output=40_000))
+        return replica.analyze_cost().total
+
+    cli("limit set bill requests=600/min")
+    call()
+    cli("price set bill:output_tokens=25")
+    cli("price set bill:output_tokens=50 --effective 2099-03-01")
+    assert call() == pytest.approx(2)
+    cli("price set bill:output_tokens=75")
+    assert call() == pytest.approx(5)
+    stored = replica.get_prices()
+    assert [each.micros_per_million / 1e6 for each in stored.token_rates] == [25, 75, 50]
+    cli("price set bill:output_tokens=75")
+    assert replica.get_prices() == stored
+    cli("price set bill:output_tokens=100 --effective 2020-01-01")
+    assert call() == pytest.approx(16)

@@ -133,10 +133,9 @@ def test_prices_have_models_and_dates(cli):
         lines = cli("price list").stdout.splitlines()
         return [line.split()[1] for line in lines if line.startswith("dated:")]
 
-    assert "for all time" in cli("price set dated:tokens=1 --model big").stdout
+    cli("price set dated:tokens=1 --model big")
     for year in (2031, 2032):
-        result = cli(f"price set dated:tokens={year} --model big --effective {year}-02-01")
-        assert "for all time" not in result.stdout
+        cli(f"price set dated:tokens={year} --model big --effective {year}-02-01")
     cli("price delete dated:tokens --model big --effective 2031-02-01")
     assert prices() == ["1", "2032"]
     assert "--effective" in cli("price set cpu=1 --effective 2031-02-30", 2).stderr

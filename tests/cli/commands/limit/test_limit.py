@@ -61,10 +61,11 @@ def test_set_sends_rates_and_policies(fake_cluster, raftalloc):
     ],
 )
 def test_invalid_limits_are_not_sent(fake_cluster, raftalloc, words, message):
+    fake_cluster.respond("GetLimit", pb.GetLimitResponse())
     result = raftalloc("limit", "set", "openai", *words.split())
     assert result.exit_code == 2
     assert message in result.stderr
-    assert not fake_cluster.calls
+    assert not fake_cluster.requests("SetLimit")
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ def test_limits_are_set_and_shown_in_display_units(fake_cluster, raftalloc):
     assert "cpu=1.5/16" in raftalloc("quota", "list").stdout
 
 
-def test_each_option_replaces_its_whole_setting(fake_cluster, raftalloc):
+def test_each_option_changes_its_setting(fake_cluster, raftalloc):
     stub_quota(fake_cluster)
     result = raftalloc(
         *("quota", "set", "auditor", "--parent", "org", "--weight", "0", "--nominal", "memory=1.5"),
@@ -64,7 +64,7 @@ def test_each_option_replaces_its_whole_setting(fake_cluster, raftalloc):
     spec = node.allowance
     assert (node.parent, node.HasField("weight"), node.weight) == ("org", True, 0)
     assert dict(node.limits) == {"cpu": 16_000}, "omitted limits are kept"
-    assert dict(spec.nominal) == {"memory": 1536, "gpu": 2000}
+    assert dict(spec.nominal) == {"cpu": 4000, "memory": 1536, "gpu": 2000}
     assert [dict(each) for each in (spec.borrowing_limits, spec.lending_limits)] == [
         {"cpu": 8000},
         {"cpu": 0},
@@ -298,13 +298,6 @@ def test_show_lists_budget_delegations(fake_cluster, raftalloc):
     rows = [line.split() for line in raftalloc("quota", "show", "auditor").stdout.splitlines()]
     assert ["7", "auditor", "boss_1", "gpu", "2h", "1h", "0", "-"] in rows
     assert ["9", "7", "boss_1", "gpu", "2h", "0h", "0", "ended"] in rows
-
-
-def test_set_reports_removed_limits_and_update_keeps_them(fake_cluster, raftalloc):
-    stub_quota(fake_cluster)
-    assert "removed: limit cpu=16" in raftalloc("quota", "set", "auditor", "gpu=1").stdout
-    assert raftalloc("quota", "update", "auditor", "gpu=1").exit_code == Exit.OK
-    assert fake_cluster.requests("ApplyQuotas")[-1].nodes[0].limits == {"cpu": 16_000, "gpu": 1000}
 
 
 @pytest.mark.parametrize("names", [("shop", "shop_42"), ("shop_42", "shop")])

@@ -10,6 +10,7 @@ import pytest
 from raftalloc.api.v1 import (
     allocator_pb2,
     events_pb2,
+    quotas_pb2,
     simulation_pb2,
     types_pb2,
     usage_pb2,
@@ -69,7 +70,15 @@ def test_steps_parse_like_their_commands():
     assert list(steps[6].register_node.devices) == ["A100", "A100"]
     assert steps[10].drain.deadline_ms == NOW_MS + 600_000
     changed = steps[14].change_quota
-    assert sorted(changed.given) == ["burst", "burst_ms", "grace_ms", "limits", "parent", "weight"]
+    assert sorted(changed.given) == [
+        "budgets",
+        "burst",
+        "burst_ms",
+        "grace_ms",
+        "limits",
+        "parent",
+        "weight",
+    ]
     assert (dict(changed.node.limits), changed.node.weight) == ({"cpu": 0}, 2_500)
     assert (changed.node.allowance.grace_ms, changed.node.allowance.burst) == (300_000, 2_000)
     assert steps[15].set_queue.ageing_ms == 1_800_000
@@ -147,6 +156,7 @@ def response() -> simulation_pb2.WhatIfResponse:
 def test_scenario_file_shows_each_steps_outcome(fake_cluster, raftalloc, tmp_path: Path):
     file = tmp_path / "scenario.txt"
     file.write_text(SCENARIO)
+    fake_cluster.respond("ListQuotas", quotas_pb2.ListQuotasResponse())
     fake_cluster.respond("WhatIf", response())
     result = raftalloc("what-if", "--file", str(file), "--index", "42")
     assert result.exit_code == Exit.OK, result.output

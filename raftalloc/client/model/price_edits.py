@@ -1,0 +1,159 @@
+"""Edit a price list without changing past bills: a changed price applies from now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1.analytics_pb2 import TokenRate
+from raftalloc.client.model.prices import Price, price_key
+from raftalloc.core.model.accounting import costs
+from raftalloc.core.model.accounting.billing import INPUT, OUTPUT, TOKEN_DIMENSIONS
+from raftalloc.core.model.accounting.pricing import PriceTable, price_class
+from raftalloc.core.model.quotas.periods import TOKENS
+from raftalloc.values.times import SECOND_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+Key = tuple[str, ...]
+
+
+def merge_prices(stored: Sequence[Price], given: Sequence[Price], now_ms: int) -> list[Price]:
+    """Add or change prices.
+
+    One without a date applies from now if its usage has a price already, and otherwise to all time.
+    """
+    change_ms = now_ms if now_ms % SECOND_MS else now_ms + 1  # See `_is_corrected`.
+    merged = {(price_key(each), each.effective_ms): each for each in stored}
+    past = [each for each in given if 0 < each.effective_ms <= now_ms]
+    for price in past:
+        if (price_key(price), price.effective_ms) not in merged and not _is_imported(price):
+            merged = {
+                key: old for key, old in merged.items() if not _is_corrected(old, price, now_ms)
+            }
+    histories = set(map(price_key, past))  # In a file, such a name's undated price is its first.
+    current = prices_in_force(stored, change_ms)
+    table = _build_table(stored, change_ms)
+    for price in given:
+        key = price_key(price)
+        if price.effective_ms or key in histories:
+            merged[key, price.effective_ms] = price
+        elif not _is_repeated(price, current):
+            effective_ms = change_ms if _is_priced(price, current, table) else 0
+            merged[key, effective_ms] = _with_date(price, effective_ms)
+    return _make_room(list(merged.values()), now_ms)
+
+
+def prices_in_force(prices: Iterable[Price], at_ms: int) -> dict[Key, Price]:
+    """Return the price that each name has at a time."""
+    current: dict[Key, Price] = {}
+    for price in sorted(prices, key=lambda each: each.effective_ms):
+        if price.effective_ms <= at_ms:
+            for key in _replaced_parts(price):
+                current.pop(key, None)
+            current[price_key(price)] = price
+    return current
+
+
+def _replaced_parts(price: Price) -> list[Key]:
+    """A price for all tokens replaces the earlier ones for input and output."""
+    if isinstance(price, TokenRate) and price.dimension == TOKENS:
+        return [(price.provider, price.model, part) for part in (INPUT, OUTPUT)]
+    return []
+
+
+def _is_repeated(price: Price, current: dict[Key, Price]) -> bool:
+    old = current.get(price_key(price))
+    if old is None or any(key in current for key in _replaced_parts(price)):
+        return False
+    if isinstance(old, TokenRate) or isinstance(price, TokenRate):
+        return _with_date(old, 0) == price
+    # A node class can be spelled in either case.
+    return (old.micros_per_hour, old.picos_per_hour) == (
+        price.micros_per_hour,
+        price.picos_per_hour,
+    )
+
+
+def _is_corrected(old: Price, correction: Price, now_ms: int) -> bool:
+    """Check whether a backdated price reaches over a change that was made without a date.
+
+    Such a change never falls on a whole second. One that was given a date is history, and stays.
+    """
+    return (
+        correction.effective_ms < old.effective_ms <= now_ms
+        and old.effective_ms % SECOND_MS != 0
+        and price_key(old) == price_key(correction)
+    )
+
+
+def _is_priced(price: Price, current: dict[Key, Price], table: PriceTable) -> bool:
+    """Check whether the usage that a price covers is billed already, perhaps at a more general price."""
+    if price_key(price) in current:
+        return True
+    if not isinstance(price, TokenRate):
+        labels = (price.node_class, price_class((), [price.node_class]))  # A class, or a GPU model.
+        return any(table.resources.has_rate(price.kind, label) for label in labels)
+    priced = table.of_model(price.provider, price.model)
+    has_token_price = any(each in priced for each in TOKEN_DIMENSIONS)
+    if price.dimension in priced or (price.dimension == TOKENS and has_token_price):
+        return True
+    # One entry can also switch a model between list prices and the operator's own.
+    if price.model:
+        is_listed = bool(table.source(price.provider, price.model))
+        return (has_token_price and not is_listed) if price.source else is_listed
+    return price.dimension in TOKEN_DIMENSIONS and (price.provider, "", costs.LIST) in current
+
+
+def _build_table(prices: Sequence[Price], at_ms: int) -> PriceTable:
+    """Return a table that tells which usage has a price. Its amounts are all 0."""
+    resources = [
+        costs.Price(each.kind, each.node_class, 0, each.effective_ms)
+        for each in prices
+        if not isinstance(each, TokenRate)
+    ]
+    tokens = [
+        costs.TokenPrice(
+            each.provider, each.dimension, 0, each.model, each.effective_ms, each.source
+        )
+        for each in prices
+        if isinstance(each, TokenRate)
+    ]
+    return PriceTable(
+        costs.PricesSet(tuple(resources), tuple(tokens), costs.LIST_CURRENCIES[0]), at_ms
+    )
+
+
+def _make_room(prices: list[Price], now_ms: int) -> list[Price]:
+    """Merge the oldest imports while the list is too long, so that regular imports never fill it."""
+    while _is_too_long(prices):
+        own_dates = {0, *(each.effective_ms for each in prices if not _is_imported(each))}
+        dates = sorted(
+            {each.effective_ms for each in prices if each.effective_ms <= now_ms} - own_dates
+        )
+        if len(dates) < 2:
+            break
+        oldest, following = dates[:2]
+        superseded = {price_key(each) for each in prices if oldest < each.effective_ms <= following}
+        prices = [
+            _with_date(each, following) if each.effective_ms == oldest else each
+            for each in prices
+            if each.effective_ms != oldest or price_key(each) not in superseded
+        ]
+    return prices
+
+
+def _is_too_long(prices: Sequence[Price]) -> bool:
+    dates = {each.effective_ms for each in prices} - {0}
+    token_count = sum(isinstance(each, TokenRate) for each in prices)
+    return len(dates) > costs.PRICE_DATES_MAX or token_count > costs.TOKEN_PRICES_MAX
+
+
+def _is_imported(price: Price) -> bool:
+    return isinstance(price, TokenRate) and bool(price.source)
+
+
+def _with_date(price: Price, effective_ms: int) -> Price:
+    dated = type(price).FromString(price.SerializeToString())
+    dated.effective_ms = effective_ms
+    return dated

@@ -1,0 +1,92 @@
+"""When an edited price takes effect."""
+
+import pytest
+
+from raftalloc.cli.commands.accounting.price_import import ImportedPrices
+from raftalloc.client.model.price_edits import merge_prices
+from raftalloc.client.model.prices import build_price_list, to_price_list
+from raftalloc.core.model.accounting.pricing import PriceTable
+from raftalloc.server.convert.costs import parse_price_list
+
+WEEK_MS = 7 * 86_400_000
+NOW_MS = 3000 * WEEK_MS + 123
+
+
+def prices(table, effective_ms=0):
+    """Build prices from resources, and from the provider `llm`."""
+    rates = {kind: price for kind, price in table.items() if kind != "llm"}
+    listed = build_price_list(rates, {"llm": table.get("llm", {})}, "", effective_ms)
+    return [*listed.rates, *listed.token_rates]
+
+
+def table_at(stored, at_ms):
+    """Look up prices as the cluster does, which must accept the list."""
+    return PriceTable(parse_price_list(to_price_list(stored, "USD", "")), at_ms)
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "is_change"),
+    [
+        ({"cpu": 1}, {"cpu": 2}, True),
+        ({"cpu": 1}, {"gpu": 2}, False),
+        ({"gpu": 1}, {"gpu": {"a100": 2}}, True),
+        ({"gpu": {"a100": 1}}, {"gpu": {"a100-80gb": 2}}, True),
+        ({"gpu": {"a100": 1}}, {"gpu": {"h100": 2}}, False),
+        ({"gpu": {"a100": 1}}, {"gpu": 2}, False),
+        ({"llm": {"input_tokens": 1}}, {"llm": {"output_tokens": 2}}, False),
+        ({"llm": {"input_tokens": 1}}, {"llm": {"m": {"input_tokens": 2}}}, True),
+        ({"llm": {"input_tokens": 1}}, {"llm": {"tokens": 2}}, True),
+        ({"llm": {"tokens": 1}}, {"llm": {"cache_read_tokens": 2}}, True),
+        ({"llm": {"m": {"tokens": 1}}}, {"llm": {"n": {"tokens": 2}}}, False),
+        ({"llm": {"list": "openai"}}, {"llm": {"m": {"tokens": 2}}}, True),
+        ({"llm": {"list": "openai"}}, {"llm": {"tokens": 2}}, True),
+        ({"llm": {"list": "openai"}}, {"llm": {"m": {"input_tokens": "2 from openai"}}}, False),
+    ],
+)
+def test_only_a_first_price_applies_to_the_past(stored, given, is_change):
+    merged = merge_prices(prices(stored), prices(given), NOW_MS)
+    assert merged == prices(stored) + prices(given, NOW_MS if is_change else 0)
+    assert merge_prices(merged, prices(given), NOW_MS + WEEK_MS) == merged
+
+
+def test_a_past_date_corrects_an_undated_change_and_keeps_the_dated_ones():
+    dated = [
+        *prices({"gpu": 2}),
+        *prices({"gpu": 3}, 2999 * WEEK_MS),
+        *prices({"gpu": 4}, 3001 * WEEK_MS),
+    ]
+    mistyped = merge_prices(dated, prices({"gpu": 55}), NOW_MS)
+    correction = prices({"gpu": 5.5}, 2998 * WEEK_MS)
+    assert merge_prices(mistyped, correction, NOW_MS + 5000) == dated + correction
+
+
+def test_repeating_a_file_does_not_bring_back_its_first_price():
+    file = prices({"cpu": 1}) + prices({"cpu": 2}, WEEK_MS)
+    assert merge_prices(file, file, NOW_MS) == file
+
+
+def run_import(stored, by_model, now_ms, lenders=None):
+    imported = ImportedPrices("llm", "openai", lenders or {}, prices({"llm": by_model}), 0)
+    return imported.merge_into(stored, now_ms)
+
+
+def test_weekly_imports_that_change_a_price_work_for_ten_years():
+    stored = prices({"cpu": 1})
+    for week in range(522):
+        stored = run_import(stored, {"m": {"input_tokens": week + 1}}, NOW_MS + week * WEEK_MS)
+    stored = merge_prices(stored, prices({"cpu": 2}), NOW_MS + 522 * WEEK_MS)
+    for week in range(430, 522):
+        billed = table_at(stored, NOW_MS + week * WEEK_MS).of_model("llm", "m")
+        assert billed["input_tokens"] == (week + 1) * 10**6
+
+
+def test_an_import_by_name_takes_over_from_the_operators_prices_from_now():
+    own = prices({"llm": {"m": {"tokens": 9, "requests": 5}}})
+    listed = {"m": {"input_tokens": 1, "output_tokens": 2}}
+    stored = run_import(own, listed, NOW_MS, {"m": "m"})
+    before, after = (table_at(stored, NOW_MS + offset) for offset in (-1, 10))
+    assert (before.source("llm", "m"), after.source("llm", "m")) == ("", "openai")
+    assert before.of_model("llm", "m") == table_at(own, NOW_MS).of_model("llm", "m")
+    billed = after.of_model("llm", "m")
+    assert (billed["input_tokens"], billed["requests"]) == (10**6, 0)
+    assert run_import(stored, listed, NOW_MS + WEEK_MS, {"m": "m"}) == stored
