@@ -310,8 +310,9 @@ def _check_budgets(state: State) -> Iterator[str]:
         for account in accounts:
             name = f"budget {account.budget.key} of {quotas.names[row]}"
             now_ms = state.now_ms
-            if account.column >= 0 and account.rate != quotas.used.item(row, account.column):
-                yield f"{name}: rate {account.rate}, should be {quotas.used[row, account.column]}"
+            used = sum(quotas.used.item(row, column) for column in budgets.columns_of(account))
+            if account.column >= 0 and account.rate != used:
+                yield f"{name}: rate {account.rate}, should be {used}"
             if account.spent_at(now_ms) < 0 or (account.ends_ms <= now_ms and not account.idle):
                 yield f"{name}: spending is negative or the period ended without a renewal"
             if account.threshold_at(now_ms) and not account.idle:

@@ -1,4 +1,4 @@
-"""Warn that a change starts a budget from zero or shuts teams out. The CLI shares these warnings.
+"""Warn that a change shuts teams out. The CLI shares these warnings.
 
 The change has been made by then, so a failed or slow lookup only omits its warning.
 """
@@ -7,40 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import analytics_pb2, quotas_pb2, throttle_pb2
 from raftalloc.client.client import call_timeout
-from raftalloc.client.model.budgets import Budget, format_budget
 from raftalloc.client.model.rate_limits import covers_everyone
 from raftalloc.core.model.quotas import periods
-from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.rejections import UNKNOWN_RATE_LIMIT
 from raftalloc.core.model.throttling.throttle import describe_allow_list, suggest_shared_limit
 from raftalloc.errors import RaftallocError, Rejected
-from raftalloc.manager.earlier_spending import read_spending
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping
+    from collections.abc import AsyncIterator, Mapping
 
     from raftalloc.client.client import Client
 
     Quotas = Mapping[str, quotas_pb2.Allowance]
-    FormatAdjustment = Callable[[str, str, str], str]
-    """Spells the adjustment of a quota's kind by an amount, in the caller's own terms."""
-
-_REASON: Final = "spent before the budget"
-
-
-def adjust_command(quota: str, kind: str, amount: str) -> str:
-    return shlex.join(
-        ("raftalloc", "quota", "adjust", quota, f"{kind}={amount}", "--reason", _REASON)
-    )
-
-
-def adjust_call(quota: str, kind: str, amount: str) -> str:
-    return f"manager.adjust_spending({quota!r}, {kind!r}, {amount!r}, reason={_REASON!r})"
 
 
 async def check_limits(client: Client, name: str) -> list[str]:
@@ -75,7 +57,7 @@ async def _is_scoped(client: Client) -> bool:
     """Return whether other teams' limits are hidden from the caller."""
     try:
         grants = (await client.access.who_am_i()).grants
-    except RaftallocError:  # A release without roles.
+    except RaftallocError:
         return False
     bindings = [each.binding for each in grants if "view" in each.permissions]
     return bool(bindings) and all(each.quota or each.pool for each in bindings)
@@ -90,22 +72,13 @@ async def read_quotas(client: Client) -> Quotas:
     return {each.agent_type: each.allowance for each in listed.quotas}
 
 
-async def check_budgets(
-    client: Client, before: Quotas, after: Quotas, adjust: FormatAdjustment
-) -> list[str]:
-    """Return warnings about the budgets that were added to or removed from the quotas in both mappings."""
+async def check_budgets(client: Client, before: Quotas, after: Quotas) -> list[str]:
+    """Return warnings about the budgets that were removed from the quotas in both mappings."""
     warnings: list[str] = []
     # A report may take minutes. Here, all of them share the time of one ordinary call.
     deadline = asyncio.get_running_loop().time() + call_timeout(client)
     for quota in sorted(before.keys() & after.keys()):
-        kept = set(map(_key, before[quota].budgets))
-        added = [each for each in after[quota].budgets if _key(each) not in kept]
         removed = _call_kinds(before[quota]) - _call_kinds(after[quota])
-        async with _try_until(deadline):
-            for budget in added:
-                warnings += await _check_earlier_spending(
-                    client, quota, budget, after[quota], adjust
-                )
         with contextlib.suppress(RaftallocError):
             for provider in await _covered_providers(client, quota, removed, deadline):
                 warnings += await _check_admission(client, quota, provider)
@@ -119,36 +92,10 @@ async def _try_until(deadline: float) -> AsyncIterator[None]:
             yield
 
 
-def _key(budget: Budget) -> tuple[str, int, int]:
-    return budget.kind, budget.period, budget.length_ms
-
-
 def _call_kinds(allowance: quotas_pb2.Allowance) -> set[str]:
     """Return the kinds of the budgets that API calls spend."""
     kinds = {each.kind for each in (*allowance.budgets, *allowance.workflow_budgets)}
     return {kind for kind in kinds if periods.is_billed_kind(kind) or periods.rate_period_ms(kind)}
-
-
-async def _check_earlier_spending(
-    client: Client,
-    quota: str,
-    budget: Budget,
-    allowance: quotas_pb2.Allowance,
-    adjust: FormatAdjustment,
-) -> list[str]:
-    kind = budget.kind
-    spent = await read_spending(client, quota, budget)
-    amount = periods.format_unit_seconds(kind, max(spent.unit_s, 0))
-    if amount == periods.format_unit_seconds(kind, 0):
-        return []
-    problem = (
-        f"the budget {kind}={format_budget(budget)} starts from zero, but {quota} has "
-        f"spent {amount} since {format_utc(spent.since_ms)}"
-    )
-    remedy = f"to count it, run `{adjust(quota, kind, amount)}`"
-    if sum(each.kind == kind for each in allowance.budgets) > 1:
-        remedy += f", which also adds it to the quota's other {kind} budgets"
-    return [f"{problem}; {remedy}"]
 
 
 async def _covered_providers(

@@ -161,11 +161,11 @@ class QuotaMixin(ManagerBase):
     ) -> None:
         if old.allowance == new.allowance:
             return
-        from raftalloc.manager.change_warnings import adjust_call, check_budgets  # Slow to import.
+        from raftalloc.manager.change_warnings import check_budgets  # Slow to import.
 
         before = {old.agent_type: old.allowance}
         after = {new.agent_type: new.allowance}
-        for warning in await check_budgets(self._client, before, after, adjust_call):
+        for warning in await check_budgets(self._client, before, after):
             _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:

@@ -46,7 +46,7 @@ class SetupMixin(ManagerBase):
             Rejected: The cluster rejected a change. Others may have been made.
         """
         require_complete("apply_config")
-        from raftalloc.manager.change_warnings import adjust_call, check_budgets, read_quotas
+        from raftalloc.manager.change_warnings import check_budgets, read_quotas
         from raftalloc.server.setup.plan import Plan
 
         plan = Plan(load_config(path, {}, embedded=True), prune=prune)
@@ -60,7 +60,7 @@ class SetupMixin(ManagerBase):
             rejections = await plan.apply(self._client, lambda change: _log.info("%s", change))
             self._connect().local_default.forget()
             after = await read_quotas(self._client)
-            for warning in await check_budgets(self._client, before, after, adjust_call):
+            for warning in await check_budgets(self._client, before, after):
                 _log.warning("%s", warning)
         for problem in (*plan.notes, *rejections[1:]):
             _log.warning("%s", problem)

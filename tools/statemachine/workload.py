@@ -31,6 +31,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     PREEMPT_OPEN_ENDED,
     REFUSE,
     Budget,
+    EarlierSpending,
     QuotaNode,
     QuotaSpec,
 )
@@ -298,7 +299,10 @@ class Workload:
     def _sum_limits(self, chance: float) -> Vector:
         if not (self._has_sums() and self.state.rules.subtype_limits and self.rng.happens(chance)):
             return ()
-        return ((self.pick("network.*", "db_connections.*"), self.pick(2_000, 3_000, 5_000)),)
+        kind = self.pick("network.*", "db_connections.*")
+        if self.state.rules.kinds_cover_subtypes and self.rng.happens(0.5):
+            kind = kind.removesuffix(".*")
+        return ((kind, self.pick(2_000, 3_000, 5_000)),)
 
     def _has_model_quotas(self) -> bool:
         return self._favours_models and self.state.rules_version >= RULES_4
@@ -698,13 +702,24 @@ class Workload:
         return c.ApplyQuotas(
             (QuotaNode(name, parent, limits, self.pick(0, 1_000, 1_000, 3_000), spec),),
             within=within,
+            earlier_spending=tuple(self._earlier_spending(name, spec)),
         )
+
+    def _earlier_spending(self, quota: str, spec: QuotaSpec) -> Iterator[EarlierSpending]:
+        for budget in spec.budgets if self.state.rules.earlier_spending else ():
+            if self.rng.happens(0.3):
+                steps_ago = self.pick(0, 4, 20) if budget.period == periods.ROLLING else 0
+                amount = 1 + budget.amount // self.pick(1, 2, 10)
+                yield EarlierSpending(quota, *budget.key, amount, steps_ago, self.now_ms)
 
     def _budget(self) -> Budget:
         period = self.pick((periods.DAY, 0), (periods.ROLLING, max(60_000, 100 * self._unit_ms)))
         amount = self.period() * self.pick(1, 10, 50)
+        is_sum = (
+            self.state.rules.kinds_cover_subtypes and self._has_sums() and self.rng.happens(0.3)
+        )
         return Budget(
-            self.pick("cpu", "cpu", "api_quota"),
+            "network" if is_sum else self.pick("cpu", "cpu", "api_quota"),
             amount,
             *period,
             self.pick(

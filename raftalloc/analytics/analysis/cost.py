@@ -199,6 +199,18 @@ def analyze(
     )
 
 
+def price_groups_over_time(
+    history: History, request: analytics_pb2.CostRequest, prices: PricesSet
+) -> dict[str, analytics_pb2.GroupCost]:
+    """Return the cost of every group, however many there are, and nothing else of the report."""
+    costs: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
+    models: ModelCosts = defaultdict(analytics_pb2.GroupCost)
+    for part, pricing in _split_by_price(history, prices, defaultdict(float)):
+        for name, cost in _price_groups(part, pricing, request, defaultdict(Bill), models).items():
+            _add_cost(costs[name], cost)
+    return costs
+
+
 def selected_groups(request: analytics_pb2.CostRequest) -> dict[str, tuple[str]]:
     """Return the filters by which a request selects rows of another report."""
     names = (TEAM, AGENT_TYPE, AGENT, WORKFLOW, PROVIDER)

@@ -148,7 +148,7 @@ def _opening_events(state: State, index: int) -> Iterator[Event]:
     yield state.prices
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
-        limits = quotas.effective_limits(row).items()
+        limits = quotas.named_limits(row).items()
         yield QuotaSet(
             quotas.names[row],
             quotas.names[parent] if parent >= 0 else "",

@@ -457,6 +457,8 @@ def _pack_quotas(state: State) -> list[Any]:
     quotas = state.quotas
     rows = len(quotas.names)
     limits = quotas.limit[:rows, : len(state.kinds)].copy()
+    for row, columns in quotas.implied_sums.items():
+        limits[row, columns] = NO_LIMIT
     weights = list(quotas.weights)
     for row, configured in quotas.adjustments.configured.items():
         limits[row], weights[row] = NO_LIMIT, configured.weight

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 
+from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import (
     Event,
@@ -16,6 +17,8 @@ from raftalloc.core.model.resources.custom_kinds import (
     is_cache_subtype,
     is_custom_kind,
 )
+from raftalloc.core.model.resources.sum_kinds import sum_kind_of
+from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.unused_kinds import is_unsupplied, unused_kinds
 
@@ -71,4 +74,19 @@ def define_kinds(
     for kind in (*moved, *new):
         is_provided = offered_by == PROVIDER and can_have_either_scope(state, kind)
         yield KindDefined(kind, is_provided, replaces=replaced.get(kind, ""))
+    if new:
+        yield from define_sums(state)
     return None
+
+
+def define_sums(state: State) -> Generator[Event, None, None]:
+    """Define the sum of each limited kind that has a subtype, so that the limit can cover it."""
+    quotas = state.quotas
+    for column in list(state.budgets.covered_columns):
+        total = sum_kind_of(state.kinds.names[column])
+        if state.kinds.column(total) >= 0 or len(state.kinds) >= KINDS_MAX:
+            continue
+        work.spend(5 + len(quotas.agent_usage.limits) + len(quotas.names) // 100)
+        has_agent_limit = any(column in each for each in quotas.agent_usage.limits.values())
+        if has_agent_limit or quotas.limit[:, column].min() != NO_LIMIT:
+            yield KindDefined(total)

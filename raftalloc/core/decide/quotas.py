@@ -24,7 +24,7 @@ from raftalloc.core import work
 from raftalloc.core.access.quota_changes import review
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.kinds import define_kinds
+from raftalloc.core.decide.kinds import define_kinds, define_sums
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas, DeleteQuota, SetQuota
 from raftalloc.core.model.events import QuotaDeleted, QuotaSet
@@ -45,6 +45,7 @@ from raftalloc.core.model.quotas.quota_spec import (
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import adjustment
+from raftalloc.core.quota.corrections import count_earlier_spending
 from raftalloc.core.quota.count_limit import check_quota_count
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
@@ -113,6 +114,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         allowance=spec,
         version=version,
     )
+    yield from define_sums(state)
     return Outcome(DONE)
 
 
@@ -193,6 +195,7 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
     rejection = yield from define_kinds(state, kinds, "limits", is_scoped=bool(command.within))
     if rejection is not None:
         return rejection
+    earlier_spending = list(count_earlier_spending(state, command))
     count = 0
     parents_first = sorted(
         tree.changed.values(), key=lambda quota: _count_proposed_ancestors(tree, quota.name)
@@ -203,6 +206,8 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
             yield from _end_replaced_adjustments(state, quota)
             yield event
             count += 1
+    yield from earlier_spending
+    yield from define_sums(state)
     deleted_names = [name for name, _ in command.deleted]
     children_first = sorted(
         deleted_names, key=lambda name: -_current_depth(state, state.quotas.row(name))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.kinds import define_sums
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
     SwitchRules,
@@ -28,4 +29,5 @@ def switch_rules(state: State, command: SwitchRules) -> Decision:
         raise NewerRules(command.version)
     if command.version != state.rules_version:
         yield RulesSwitched(command.version)
+        yield from define_sums(state)
     return Outcome(DONE)

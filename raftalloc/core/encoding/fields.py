@@ -32,7 +32,7 @@ from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.adjustments import Reason
-from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import EarlierSpending, QuotaNode, QuotaSpec
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec, TypicalDemand
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, SavedRequest
 from raftalloc.core.model.throttling.throttle import Caller, Feedback, LimitSpec
@@ -294,6 +294,7 @@ FIELD_TYPES: dict[Any, FieldType] = {
     tuple[TypicalDemand, ...]: _nested_type(tuple[TypicalDemand, ...]),
     SavedRequest: _nested_type(SavedRequest),
     QuotaSpec: _nested_type(QuotaSpec),
+    tuple[EarlierSpending, ...]: _nested_type(tuple[EarlierSpending, ...]),
     tuple[QuotaNode, ...]: _nested_type(tuple[QuotaNode, ...]),
     tuple[Reason, ...]: _nested_type(tuple[Reason, ...]),
     LimitSpec: _nested_type(LimitSpec),

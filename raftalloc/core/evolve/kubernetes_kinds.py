@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.core import work
-from raftalloc.core.evolve import invalidation
+from raftalloc.core.evolve import invalidation, subtypes
 from raftalloc.core.evolve.model_usage import recharging_derived
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.resources.sum_kinds import kubernetes_kinds
@@ -28,10 +28,11 @@ def on_offered(state: State, capacity: Vector) -> None:
 
 
 def _exclude_from_sums(state: State, kinds: list[str]) -> None:
-    if not state.kinds.sums:
+    if state.kinds.sums:
+        booked = list(state.reservations.by_id.values())
+        with recharging_derived(state, state.allocations.live_rows(), booked):
+            state.kinds.set_kubernetes_kinds(kinds)
+        invalidation.on_kind_replaced(state)  # Compiled demands have the old sums.
+    else:
         state.kinds.set_kubernetes_kinds(kinds)
-        return
-    booked = list(state.reservations.by_id.values())
-    with recharging_derived(state, state.allocations.live_rows(), booked):
-        state.kinds.set_kubernetes_kinds(kinds)
-    invalidation.on_kind_replaced(state)  # Compiled demands have the old sums.
+    subtypes.on_kinds_changed(state)

@@ -56,7 +56,9 @@ def apply_adjustment(state: State, event: SpendingAdjusted) -> None:
     quota = state.quotas.row(event.quota)
     accounts = state.budgets.stored(quota, event.workflow)
     for account in accounts:
-        if account.budget.kind == event.kind:
+        if account.budget.key == (event.kind, event.period, event.length_ms):
+            account.add_earlier(event.amount * SECOND_MS, event.steps_ago)
+        elif account.budget.kind == event.kind and not event.period:
             account.adjust(event.amount * SECOND_MS, state.now_ms)
     _store(state, quota, event.workflow, accounts)
     state.budgets.dirty_rows[quota] = None

@@ -373,7 +373,8 @@ def _is_affordable(state: State, charge: checks.Charge, chain: list[int], grants
     duration_ms = charge.until_ms - state.now_ms
     for _, _, accounts in spending.tenant_accounts(state, chain, charge.workflow_id, charge.tenant):
         for account in accounts:
-            is_rate = account.column in columns and rate_period_ms(account.budget.kind)
+            is_spent = any(each in columns for each in state.budgets.columns_of(account))
+            is_rate = is_spent and rate_period_ms(account.budget.kind)
             if is_rate or duration_ms > account.budget.longest_ms:
                 return False
     whole_run = replace(charge, members=2 * grants)

@@ -20,7 +20,7 @@ from raftalloc.core.model.cluster import access, operations, recovery
 from raftalloc.core.model.cluster.audit import RecordCall
 from raftalloc.core.model.fleet import node_assignments, pools
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quotas.quota_spec import QuotaNode
+from raftalloc.core.model.quotas.quota_spec import EarlierSpending, QuotaNode
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.scheduling.placement_spec import Constraint as Constraint
@@ -475,12 +475,14 @@ class ApplyQuotas:
         deleted: (name, expected version) pairs.
         initial: Apply only if no quota has been configured before.
         within: The subtrees of a scoped caller; see `access.quota_changes`. Empty if it is unscoped.
+        earlier_spending: The starting balances of the budgets that the command adds.
     """
 
     nodes: tuple[QuotaNode, ...] = ()
     deleted: tuple[tuple[str, int], ...] = ()
     initial: bool = False
     within: tuple[str, ...] = ()
+    earlier_spending: tuple[EarlierSpending, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

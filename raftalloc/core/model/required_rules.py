@@ -24,6 +24,7 @@ ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
     throttle.DrawRate: ("caller.is_type_explicit",),
     throttle.AcquirePermit: ("caller.is_type_explicit",),
     throttle.SettlePermit: ("caller.is_type_explicit",),
+    ApplyQuotas: ("earlier_spending",),
 }
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 

@@ -275,7 +275,7 @@ def find_violations(state: State) -> Iterator[str]:
         if is_adjusted != (row in adjustments.configured):
             yield f"quota {quotas.names[row]}: saved base values are {'missing' if is_adjusted else 'stale'}"
         effective = {
-            LIMIT: quotas.effective_limits(row),
+            LIMIT: quotas.named_limits(row),
             NOMINAL: _set_values(quotas.lending.nominal[row], UNSET),
             BORROWING: _set_values(quotas.lending.borrowing[row], NO_LIMIT),
         }

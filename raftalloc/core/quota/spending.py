@@ -46,6 +46,12 @@ class Spender(NamedTuple):
     tenant: str = ""
 
 
+def covered_kinds(state: State, kind: str) -> list[str]:
+    """Return the resource kinds that a budget or a limit of `kind` counts."""
+    columns = state.budgets.covered_columns.get(state.kinds.column(kind), ())
+    return [state.kinds.names[column] for column in columns] or [kind]
+
+
 def has_tallies(state: State, quota: int) -> bool:
     """Return whether a quota has a cost budget or a workflow budget."""
     budgets = state.budgets
@@ -99,7 +105,8 @@ def allocation_load(state: State, row: int, account: Account) -> int:
 
 def load_of(state: State, parts: Sequence[Part], account: Account) -> int:
     if account.budget.kind != COST:
-        return sum(amount for column, amount, _ in parts if column == account.column)
+        columns = state.budgets.columns_of(account)
+        return sum(amount for column, amount, _ in parts if column in columns)
     cost_of = state.budgets.prices.resources.scaled_cost
     load = 0
     previous, label = -1, ""
@@ -203,7 +210,10 @@ def request_kinds(state: State, name: str) -> list[str]:
         for kind in ("api_quota", "query_capacity")[supplier != name :]:
             if state.fleet.matrix.capacity.item(row, state.kinds.column(kind)):
                 return [*kinds, kind]
-    return kinds
+    if not state.rules.kinds_cover_subtypes:
+        return kinds
+    is_query = supplier != name or state.kinds.column(f"query_capacity.{name}") >= 0
+    return [*kinds, "query_capacity" if is_query else "api_quota"]
 
 
 def _cost_weights(prices: Weights) -> Weights:

@@ -50,6 +50,8 @@ def _references(state: State) -> Iterator[Iterable[str]]:
     for spec in state.quotas.specs.values():
         yield spec.kinds
         yield spec.adjusted_kinds
+    for limits in state.quotas.agent_usage.limits.values():  # These include the implied sums.
+        yield map(state.kinds.names.__getitem__, limits)
     yield (price.kind for price in state.prices.prices)
     yield from _supply_and_demand(state)
 

@@ -204,5 +204,5 @@ def _select_view(state: State, scope: Scope, quota: str) -> View:
 def _limits(state: State, view: View) -> dict[str, int]:
     if not view.quota:
         return {}
-    limits = state.quotas.effective_limits(state.quotas.row(view.quota))
+    limits = state.quotas.named_limits(state.quotas.row(view.quota))
     return {state.kinds.names[column]: amount for column, amount in limits.items()}

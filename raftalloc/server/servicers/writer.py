@@ -14,6 +14,7 @@ from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
+    ApplyQuotas,
     CommandEnvelope,
     DelegateBudget,
     Tick,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from raftalloc.errors import Overloaded
     from raftalloc.server.convert.batch_request import ParsedBatch
     from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.new_budgets import NewBudgets
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import Proposer
     from raftalloc.service.steps import Steps
@@ -71,9 +73,11 @@ class Writer:
         *,
         embedded: bool = False,
         space_refusal: Callable[[], Overloaded | None] = lambda: None,
+        new_budgets: NewBudgets | None = None,
     ) -> None:
         """Create a writer. `space_refusal` returns the error for new work while disk space is low."""
         self._space_refusal = space_refusal
+        self._new_budgets = new_budgets
         self._proposer = proposer
         self._engine = engine
         self.is_embedded = embedded
@@ -100,6 +104,9 @@ class Writer:
             command = replace(command, quotas=call.scope.quotas)
         elif isinstance(command, QuotaCommand):
             command = confine_change(self._engine.state, call.authority, command)
+            if isinstance(command, ApplyQuotas) and self._new_budgets:
+                self.check(call, command)
+                command = await self._new_budgets.with_spending(command, call)
         elif isinstance(command, SetRateLimit):
             await self.catch_up()  # An omitted setting is read from the state.
             names_nested = request.limit.HasField("nested")

@@ -37,6 +37,7 @@ from raftalloc.server.servicers.calls import CallsServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.historical import HistoricalReads
+from raftalloc.server.servicers.new_budgets import NewBudgets
 from raftalloc.server.servicers.notices import NoticesServicer
 from raftalloc.server.servicers.pools import PoolsServicer
 from raftalloc.server.servicers.queue import QueueServicer
@@ -471,13 +472,14 @@ def _build_servicers(
 ) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
     engine = components.engine
+    rollups = RollupReads(follower=components.rollups, engine=engine, clock=components.clock)
     writer = Writer(
         components.proposer,
         engine,
         embedded=not config.replicas,
         space_refusal=components.space.refusal,
+        new_budgets=NewBudgets(engine=engine, rollups=rollups, clock=components.clock),
     )
-    rollups = RollupReads(follower=components.rollups, engine=engine, clock=components.clock)
     owners = OwnerCache(engine=engine, store=components.store)
     notices = NoticesServicer(
         engine=engine, clock=ports.clock, read_barrier=components.leadership.read_barrier

@@ -15,6 +15,7 @@ from raftalloc.analytics.analysis import (
     trends,
 )
 from raftalloc.analytics.analysis.history import View, locate_quota
+from raftalloc.analytics.analysis.past_spending import read_spending
 from raftalloc.analytics.analysis.projection import BudgetBalance
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.server.convert.costs import parse_price_list
@@ -45,6 +46,10 @@ def patterns(reader: Reader, *inputs: Any) -> object:
 
 def recent_calls(reader: Reader, *inputs: Any) -> object:
     return spending.read_recent_calls(reader, *_budgets(*inputs))
+
+
+def past_spending(reader: Reader, price_list: bytes, *inputs: Any) -> object:
+    return read_spending(reader, _prices(price_list), *inputs)
 
 
 def bills(reader: Reader, price_list: bytes) -> object:

@@ -15,7 +15,13 @@ from raftalloc.analytics.rollups.report import build_report
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
 from raftalloc.server.convert import reports
 from raftalloc.server.convert.rollups import parse_query, result_to_proto
-from raftalloc.server.worker.analysis_tasks import analyze, bills, patterns, recent_calls
+from raftalloc.server.worker.analysis_tasks import (
+    analyze,
+    bills,
+    past_spending,
+    patterns,
+    recent_calls,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -61,4 +67,5 @@ TASKS: Final[Mapping[str, Callable[..., object]]] = {
     "patterns": patterns,
     "recent_calls": recent_calls,
     "bills": bills,
+    "spending": past_spending,
 }

@@ -1,4 +1,4 @@
-"""Warn that a new budget starts empty, or that a removed one was all that admitted a team's calls."""
+"""Warn that a removed budget was all that admitted a team's calls."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
-from raftalloc.manager.change_warnings import adjust_command, check_budgets, read_quotas
+from raftalloc.manager.change_warnings import check_budgets, read_quotas
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,7 +37,5 @@ def warning_about_budgets(connection: Connection) -> Iterator[None]:
 
 
 def _print_warnings(connection: Connection, before: Quotas, after: Quotas) -> None:
-    for warning in connection.call(
-        lambda client: check_budgets(client, before, after, adjust_command)
-    ):
+    for warning in connection.call(lambda client: check_budgets(client, before, after)):
         output.print_line(f"warning: {warning}", error=True)

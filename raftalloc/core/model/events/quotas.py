@@ -108,7 +108,7 @@ class BudgetRenewed:
 
 @dataclass(frozen=True, slots=True)
 class SpendingAdjusted:
-    """An operator corrected the spending on the budgets of one kind.
+    """An operator corrected the spending on the budgets of one kind, or a new budget counted earlier spending.
 
     Attributes:
         quota: Quota name.
@@ -116,6 +116,9 @@ class SpendingAdjusted:
         amount: Unit-seconds added. A credit is negative, and stops where a budget has no spending.
         reason: The operator's explanation.
         workflow: For a workflow budget, the workflow, or `(none)`.
+        period: For earlier spending, the period of the one budget that counts it.
+        length_ms: The length of that period, if it is rolling.
+        steps_ago: The step of a rolling period to which the amount belongs. 0 is the current one.
     """
 
     quota: str
@@ -123,6 +126,9 @@ class SpendingAdjusted:
     amount: int
     reason: str
     workflow: str = ""
+    period: int = 0
+    length_ms: int = 0
+    steps_ago: int = 0
 
 
 @dataclass(frozen=True, slots=True)

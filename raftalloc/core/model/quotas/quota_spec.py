@@ -167,6 +167,25 @@ class QuotaNode:
 
 
 @dataclass(frozen=True, slots=True)
+class EarlierSpending:
+    """What a quota's subtree spent in a new budget's period before the budget existed.
+
+    Attributes:
+        amount: Unit-seconds.
+        steps_ago: For a rolling budget, the step to which the amount belongs. 0 is the current one.
+        read_ms: When the leader read the amount. It is void once that period has ended.
+    """
+
+    quota: str
+    kind: str
+    period: int
+    length_ms: int
+    amount: int
+    steps_ago: int
+    read_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class QuotaPassed:
     """A grant exceeded a soft quota.
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, kind_scope
+from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, base_kind, kind_scope
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers, is_model_kind
 from raftalloc.core.model.resources.sum_kinds import (
     counts_against,
@@ -100,6 +100,15 @@ class Kinds:
         known = self.from_kubernetes
         is_left_out = has_kubernetes_name(kind) if known is None else kind in known
         return "" if is_left_out else sum_kind_of(kind)
+
+    def with_subtypes(self) -> dict[int, tuple[int, ...]]:
+        """Return the columns in the sum of each kind that has a subtype, by that kind's column."""
+        found: dict[int, tuple[int, ...]] = {}
+        for column, kind in enumerate(self.names):
+            base = self.column(base_kind(kind))
+            if base not in (-1, column) and self.sum_name(kind):
+                found[base] = (*found.get(base, (base,)), column)
+        return found
 
     def counts_against(self, kind: str, limited: str) -> bool:
         """Return whether a requested kind may count against a limit on any sort of kind."""

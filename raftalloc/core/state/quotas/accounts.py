@@ -220,6 +220,13 @@ class Account:
             self.calls_since_ms = 0
         self._lower_reached(now_ms)
 
+    def add_earlier(self, amount: int, steps_ago: int) -> None:
+        """Add spending to a new account, in its current period or in a previous rolling step."""
+        steps = [*[0] * (steps_ago - len(self.past_steps)), *self.past_steps, self.spent]
+        steps[-1 - steps_ago] += amount
+        self.spent = steps.pop()
+        self.past_steps = tuple(steps)
+
     def waive(self, waivers: Sequence[Waiver], now_ms: int) -> None:
         """Leave parts of the time since `as_of_ms` uncharged."""
         if self.rate:

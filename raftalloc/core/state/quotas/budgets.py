@@ -53,6 +53,7 @@ class Budgets:
         cost_rows: Derived: the quotas with a cost budget, of their own or for workflows.
         workflow_budgets: Each quota's workflow budgets, with their kind columns.
         workflows: Accounts by quota row and workflow, least recently charged first.
+        covered_columns: Derived: the columns that a budget counts, for each kind that has subtypes.
         prices: The prices that budgets are charged at.
         deadlines: One timer per quota or workflow, for its next threshold or renewal.
     """
@@ -60,6 +61,7 @@ class Budgets:
     __slots__ = (
         "by_row",
         "cost_rows",
+        "covered_columns",
         "deadlines",
         "dirty_rows",
         "prices",
@@ -72,6 +74,7 @@ class Budgets:
         self.cost_rows: dict[int, None] = {}
         self.workflow_budgets: dict[int, list[tuple[Budget, int]]] = {}
         self.workflows: dict[int, OrderedDict[str, list[Account]]] = {}
+        self.covered_columns: dict[int, tuple[int, ...]] = {}
         self.prices = PriceTable(NO_PRICES, 0)
         self.deadlines = Deadlines(self._due_ms)
         # Derived: quota rows whose budget preemptions need to be re-evaluated.
@@ -92,6 +95,10 @@ class Budgets:
         if not workflow:
             return self.by_row.get(row, [])
         return self.workflows[row].get(workflow, []) if row in self.workflows else []
+
+    def columns_of(self, account: Account) -> tuple[int, ...]:
+        """Return the columns of a budget's kind and of the subtypes that it covers."""
+        return self.covered_columns.get(account.column) or (account.column,)
 
     def any_on(self, chain: Iterable[int]) -> bool:
         """Return whether any of these quotas has budgets or workflow budgets."""
@@ -213,7 +220,7 @@ class Budgets:
         # Cost and tokens are not resource kinds.
         metered = [account for account in accounts or () if account.column >= 0]
         for account in metered:
-            rate = used(row, account.column)
+            rate = sum(used(row, column) for column in self.columns_of(account))
             # Usage has grown under an exhausted budget, so there may be more to preempt.
             if account.must_preempt and rate > account.rate:
                 self.dirty_rows[row] = None

@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
@@ -81,6 +82,8 @@ class Quotas:
         bursts: The state of each burst that is running or recharging.
         adjustments: The rules that change limits and weights automatically. `limit` and `weights`
             hold the adjusted values.
+        sum_columns: Derived: the column of the sum that a limit on each kind also covers.
+        implied_sums: Derived: the sums that each quota limits only for that reason.
         versions: The version of each quota, if nonzero.
         overruns: The time at which each quota whose usage is above its limits begins to preempt.
         needs_overrun_check: Derived: whether a quota may have become exceeded since the last check.
@@ -112,6 +115,8 @@ class Quotas:
         self.soft: dict[int, None] = {}
         self.nominal_shares: dict[int, None] = {}
         self.allocations_max: dict[int, int] = {}
+        self.sum_columns: dict[int, int] = {}
+        self.implied_sums: dict[int, list[int]] = {}
         self.versions: dict[int, int] = {}
         self.overruns: dict[int, int] = {}
         self.bursts: dict[int, QuotaBurst] = {}
@@ -199,10 +204,17 @@ class Quotas:
         limited = np.flatnonzero(self.limit[row] != NO_LIMIT)
         return {kind: int(self.limit[row, kind]) for kind in limited.tolist()}
 
+    def named_limits(self, row: int) -> dict[int, int]:
+        """Return `effective_limits` without the sums that they imply."""
+        limits = self.effective_limits(row)
+        for column in self.implied_sums.get(row, ()):
+            del limits[column]
+        return limits
+
     def configured_values(self, row: int) -> ConfiguredValues:
         """Return a quota's limits and weight before adjustments."""
         unadjusted = self.adjustments.configured.get(row)
-        return unadjusted or ConfiguredValues(self.effective_limits(row), self.weights[row])
+        return unadjusted or ConfiguredValues(self.named_limits(row), self.weights[row])
 
     def charged(self, row: int, kind: int) -> int:
         """Return used + held for one quota and kind."""
@@ -304,8 +316,33 @@ class Quotas:
         """Replace a quota's limits. Omitted kinds are unlimited."""
         self._bounded_chains.clear()
         self.limit[row] = NO_LIMIT
-        for kind, amount in limits.items():
+        implied = self._implied_limits(limits)
+        _set_or_remove(self.implied_sums, row, list(implied), present=bool(implied))
+        for kind, amount in (implied | dict(limits)).items():
             self.limit[row, kind] = amount
+
+    def _implied_limits(self, limits: Mapping[int, int]) -> dict[int, int]:
+        """Return the limits on the sums of limited kinds, except for those that have their own."""
+        pairs = self.sum_columns.items()
+        return {
+            total: limits[kind] for kind, total in pairs if kind in limits and total not in limits
+        }
+
+    def _set_agent_limits(self, row: int, limits: dict[int, int], count: int) -> None:
+        self.agent_usage.set_limits(row, limits | self._implied_limits(limits), count)
+
+    def set_sum_columns(
+        self, sum_columns: dict[int, int], to_columns: Callable[[Vector], dict[int, int]]
+    ) -> None:
+        """Replace `sum_columns`, and the limits that follow from it."""
+        changed = [*self.sum_columns, *sum_columns]
+        self.sum_columns = sum_columns
+        rows = np.flatnonzero((self.limit[:, changed] != NO_LIMIT).any(axis=1))
+        for row in work.counted(rows.tolist(), 20):
+            self.set_limits(row, self.named_limits(row))
+        for row in work.counted(list(self.agent_usage.limits), 20):
+            spec = self.specs[row]
+            self._set_agent_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
 
     def set_spec(
         self, row: int, spec: QuotaSpec, to_columns: Callable[[Vector], dict[int, int]]
@@ -326,7 +363,7 @@ class Quotas:
         _set_or_remove(
             self.allocations_max, row, count_limit, present=count_limit != NO_COUNT_LIMIT
         )
-        self.agent_usage.set_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
+        self._set_agent_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
         self.adjustments.replace(row, spec.adjustments)
         self._apply_lending_settings(row, spec, to_columns)
 
@@ -395,6 +432,7 @@ class Quotas:
         self._set_implicit(row, implicit=False)
         self.weights[row] = WEIGHT_ONE
         self.limit[row] = NO_LIMIT
+        self.implied_sums.pop(row, None)
         self.used[row] = 0
         self.held[row] = 0
         self.free_rows.append(row)

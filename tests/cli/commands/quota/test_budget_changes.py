@@ -1,6 +1,5 @@
-"""Commands and managers warn when a budget starts empty or a team is shut out, and their remedies work."""
+"""Commands and managers start a new budget with earlier spending, and warn when a team is shut out."""
 
-import asyncio
 import re
 import time
 from pathlib import Path
@@ -26,7 +25,7 @@ def remedy(text):
     return command
 
 
-def test_new_budget_names_the_adjustment_that_counts_earlier_spending(cli, replica):
+def test_new_budget_counts_earlier_spending_once(cli, replica):
     cli("limit set llm requests=600/min")
     cli("price set llm:input_tokens=10")
     for team in "lab", "other":
@@ -41,9 +40,29 @@ def test_new_budget_names_the_adjustment_that_counts_earlier_spending(cli, repli
         "quota set lab --budget api_quota.llm=9/30d": 1,
         "apply -f quotas.toml --yes": 30,
     }.items():
-        cli(remedy(cli(command).stderr))
-        assert replica.get_quota_usage("lab").budgets[0].spent == spent
-    assert cli("quota set lab --budget cost=50/9d").stderr == ""
+        cli("quota set lab --budget none")
+        cli(command)
+        cli(command)
+        assert [each.spent for each in replica.get_quota_usage("lab").budgets] == [spent]
+    with pytest.raises(Rejected, match="budget"):
+        spend(replica, "lab")
+
+
+def test_new_period_counts_earlier_spending_and_a_new_amount_keeps_corrections(cli, replica):
+    cli("limit set llm requests=600/min")
+    cli("price set llm:input_tokens=10")
+    spend(replica, "lab")  # It has no quota yet.
+    assert replica.analyze_cost().total == 30
+    cli("quota set lab --budget cost=100/9d")
+    cli("quota adjust lab cost=-5 --reason refund")
+    Path("quotas.toml").write_text(
+        '[quotas.science]\nbudgets = {cost = "500/9d"}\n'
+        '[quotas.lab]\nparent = "science"\nbudgets = {cost = ["200/9d", "100/8d"]}'
+    )
+    cli("apply -f quotas.toml --yes")
+    spent = {each.budget: each.spent for each in replica.get_quota_usage("lab").budgets}
+    assert spent == {"200/9d": 25, "100/8d": 30}
+    assert replica.get_quota_usage("science").budgets[0].spent == 30
 
 
 @pytest.mark.parametrize(
@@ -83,23 +102,11 @@ def test_earlier_use_of_a_resource_equals_what_an_older_budget_counted(cli, repl
     for team in "lab", "other":
         with replica.acquire({kind: 3600}, agent_type=team):
             time.sleep(0.1)
-    cli(remedy(cli(f"quota update lab --budget {kind}={budget}").stderr))
+    cli(f"quota update lab --budget {kind}={budget}")
     adjusted, counted = (
         replica.get_quota_usage(each).budgets[0].spent for each in ("lab", "science")
     )
     assert adjusted == pytest.approx(counted, abs=0.002)
-
-
-def test_manager_names_the_call_that_counts_earlier_spending(replica, caplog):
-    replica.set_rate_limit("llm", requests="600/min")
-    replica.set_quota("lab", {})
-    spend(replica, "lab")
-    Path("quotas.toml").write_text('[quotas.lab]\nbudgets = {tokens = "9/7d"}')
-    replica.set_quota("lab", {}, budgets={"tokens": "9/9d"})
-    replica.update_quota("lab", budgets={"tokens": "9/8d"})
-    replica.apply_config("quotas.toml")
-    call = "manager.adjust_spending('lab', 'tokens', '3000000', reason='spent before the budget')"
-    assert re.findall("run `(.*?)`", caplog.text) == [call] * 3
 
 
 def test_manager_warns_of_each_change_that_shuts_a_team_out(replica, caplog):
@@ -125,14 +132,6 @@ def test_series_of_changes_lists_limits_and_warns_only_at_its_ends(replica, capl
         replica.delete_rate_limit("llm", agent_id=agent)
     assert read_limits.await_count == 2
     assert caplog.text.count("refuses every team") == 2
-
-
-def test_stalled_report_omits_only_its_own_warning(replica, caplog, monkeypatch):
-    replica.set_quota("lab", {}, budgets={"tokens.llm": "9/9d"})
-    monkeypatch.setattr(change_warnings, "call_timeout", lambda _: 0.01)
-    monkeypatch.setattr(change_warnings, "read_spending", lambda *_: asyncio.Event().wait())
-    replica.set_quota("lab", {}, budgets={"cpu": "9h/9d"})
-    assert "llm now refuses lab" in caplog.text
 
 
 @pytest.mark.parametrize(("quota", "subject"), [("lab", "your teams"), ("", "every team")])

@@ -22,6 +22,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
+from raftalloc.core.quota.spending import covered_kinds
 from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.draws import from_reservation
@@ -98,7 +99,7 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
         budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
         limited = [state.kinds.names[column] for column in quotas.effective_limits(row)]
         limited += dict(spec.borrowing + spec.agent_limits)
-        covered = [*limited, *budgeted]
+        covered = [kind for each in (*limited, *budgeted) for kind in covered_kinds(state, each)]
         for kind, _ in unreserved.demand:
             if any(state.kinds.counts_against(kind, each) for each in covered) or COST in budgeted:
                 return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
