@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from raftalloc.core.machine import SETTLED
 from raftalloc.core.model import events as e
 from raftalloc.core.model.commands import CancelReservation, Entry
+from raftalloc.core.model.events.preemption import is_budget_preemptor
 from raftalloc.core.model.fleet.node_assignments import ReplaceVictims
 from raftalloc.core.model.quotas.quota_spec import QuotaOverrun, QuotaPassed
 
@@ -37,6 +38,7 @@ class LoopDetector:
     def __init__(self) -> None:
         self._granted_ms: dict[int, int] = {}
         self._preemptions: dict[int, int] = {}
+        self._committed_id = 0
 
     def observe(self, entry: Entry, records: Iterable[e.EventRecord], now_ms: int) -> None:
         """Raise AssertionError for a futile grant or a loop."""
@@ -46,6 +48,10 @@ class LoopDetector:
             match event := record.event:
                 case e.Granted() if not event.replaces:
                     self._granted_ms[event.allocation_id] = now_ms
+                    if event.ends_ms:
+                        self._committed_id = event.allocation_id
+                case e.Preempting() if self._is_for_commitment(event):
+                    continue
                 case e.Preempting():
                     is_futile = self._granted_ms.get(event.allocation_id) == now_ms
                     assert not is_futile, f"granted only to be preempted: {event}"
@@ -58,6 +64,14 @@ class LoopDetector:
                     continue
                 case _ if isinstance(event, e.Queued) or not isinstance(event, _SCHEDULING):
                     self._reset()
+
+    def _is_for_commitment(self, event: e.Preempting) -> bool:
+        """Return whether a later grant with a duration may have taken the rest of the victim's budget."""
+        order = list(self._granted_ms)
+        later = (
+            order[order.index(event.allocation_id) + 1 :] if event.allocation_id in order else []
+        )
+        return is_budget_preemptor(event.preemptor) and self._committed_id in later
 
     def _reset(self) -> None:
         self._granted_ms.clear()

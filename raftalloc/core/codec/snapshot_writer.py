@@ -246,7 +246,7 @@ def _capture_sections(
         sections["rate_limits"] = encode_throttle(state.throttle, strings)
     if state.quotas.lineage.changes:
         sections["lineage"] = _encode_now(state.quotas.lineage.changes)
-    if state.access.version:
+    if state.access.version or state.access.protected_time:
         sections["access"] = encode_access(state.access)
     return sections | _capture_outages(state, strings) | _capture_pools(state, strings)
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.events import Granted
+from raftalloc.core.model.events import Granted, Preempting
 from raftalloc.core.model.quotas.periods import DAY, ROLLING
 from raftalloc.core.model.quotas.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.state.root import RULES_VERSION
 from tests.core.quota.support import HOUR, budgets
+from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, code_of, node, provider, reserve, vector
 from tests.core.support.harness import Harness
 from tools.support.choices import SeededRandom
@@ -165,3 +168,44 @@ def test_restored_replicas_decide_alike(budget):
             changes += [release(each), commands.Renew(each.subject, each.token, "a", HOUR)]
         harness.submit_at(now_ms, rng.choice(changes))
     assert 5 < len(held) < 80
+
+
+def test_open_ended_request_passes_a_longer_one_that_its_budget_blocks():
+    harness = Harness(node("n", cpu=1_000), set_quota("a", budgets={"cpu": "10h/day"}))
+    holder = harness.submit(allocate(cpu=1_000))
+    harness.submit(
+        *(allocate(cpu=1_000, duration_ms=each, wait_ms=9 * HOUR) for each in (8 * HOUR, 0))
+    )
+    harness.advance(5 * HOUR)
+    harness.submit(release(holder))
+    assert [each.ends_ms for each in harness.last_events(Granted)] == [0]
+
+
+def priced(**settings):
+    return Harness(
+        node("small", devices=("T4",)),
+        node("large", devices=("H100",)),
+        set_prices({"gpu": {"t4": 1, "h100": 4}}),
+        set_quota("a", **settings),
+    )
+
+
+@pytest.mark.parametrize("setting", ["budgets", "workflow_budgets"])
+def test_cost_budget_must_pay_for_the_dearest_node_that_a_request_could_get(setting):
+    harness = priced(**{setting: {"cost": "100/month"}})
+    job = partial(allocate, gpu=1_000, duration_ms=100 * HOUR)
+    assert code_of(harness.submit(job())) == "BUDGET_EXCEEDED"
+    assert code_of(harness.submit(job(gpu_models=("H100",)))) == "BUDGET_EXCEEDED"
+    assert harness.submit(job(gpu_models=("T4",))).status == GRANTED
+    assert code_of(harness.submit(job(duration_ms=1_000))) == "BUDGET_EXCEEDED"
+
+
+@pytest.mark.parametrize(("option", "notices"), [("", 1), (",refuse", 0)])
+def test_open_ended_work_is_preempted_unless_the_budget_only_refuses(option, notices):
+    harness = priced(budgets={"gpu": f"100h/month{option}"})
+    harness.submit(allocate(gpu=1_000, duration_ms=60 * HOUR))
+    open_ended = harness.submit(allocate(gpu=1_000))
+    harness.advance(40 * HOUR - 1)
+    assert not harness.events(Preempting)
+    harness.advance(1)
+    assert harness.values(Preempting, "allocation_id") == [open_ended.subject] * notices

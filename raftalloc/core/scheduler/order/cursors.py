@@ -177,13 +177,17 @@ class BucketCursors:
         state = self._state
         requests = state.queue.requests
         claims = self._claims.never_skipped(state)
+        has_budgets = state.has_budgets and state.rules.committed_budgets
         for request_id in cursor.remaining:
             queued = requests[request_id].queued
-            # A request without a duration may fit too, by running only until a reservation.
+            # A request without a duration may fit too, by running only until a reservation or a budget's end.
+            may_end_early = imposed_end.applies(state, queued) or (
+                has_budgets and not queued.duration_ms
+            )
             if (
                 _duration_ms(queued) < cursor.shortest_ms
                 or request_id in claims
-                or (not cursor.is_open_ended_blocked and imposed_end.applies(state, queued))
+                or (may_end_early and not cursor.is_open_ended_blocked)
                 or (access.matters and _has_better_access(cursor, access, queued))
             ):
                 cursor.request_id = request_id
