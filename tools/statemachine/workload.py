@@ -916,7 +916,7 @@ class Workload:
         yield self._entry([self.register(PROVIDER), throttle.ResumeProvider(PROVIDER)])
         if self.pick(True, True, False):
             yield self._entry([throttle.SetRateLimit(PROVIDER, "", limit)])
-        request = replace(self.allocate(), demand=(("api_quota", 2_000),))
+        request = c.Allocate(*self.owner(), (("api_quota", 2_000),), duration_ms=20_000)
         yield self._entry([request])
         caller = replace(self.caller(), agent_id=request.agent_id, allocation_id=0)
         call = ((throttle.REQUESTS, 1),)
