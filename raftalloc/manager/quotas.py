@@ -133,9 +133,6 @@ class QuotaMixin(ManagerBase):
         )
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
-        is_new = known is None or known.implicit
-        for warning in await quotas.check_namesakes(self._client.quotas, name, is_new=is_new):
-            _log.warning("%s", warning)
         if known is not None:  # A program's first set-up should not wait for a report.
             await self._warn_about_budgets(known, response.quota)
         return QuotaUsage(response.quota)

@@ -21,7 +21,6 @@ from raftalloc.core.model.resources.sum_kinds import (
     sum_kind_of,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.agent_ids import infer_agent_type
 from raftalloc.values.keywords import fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind
 from raftalloc.values.quantities import parse_limits
@@ -29,7 +28,7 @@ from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
@@ -142,17 +141,6 @@ def subtype_warnings(
         if uncovered:
             names = ", ".join(uncovered)
             yield f"quota {quota.name}: the limit on {kind} does not cover {names}; {remedy}"
-
-
-def shadowing_warnings(names: Iterable[str], configured: Collection[str]) -> Iterator[str]:
-    """Describe the quotas among `names` whose namesake agent is charged to one of `configured`."""
-    for name in names:
-        charged = infer_agent_type(name)
-        if charged != name and charged in configured:
-            yield (
-                f"quota {name}: an agent with the ID {name} is charged to {charged}, not to this quota; "
-                f"submit its requests with --type {name} (agent_type in Python)"
-            )
 
 
 def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:

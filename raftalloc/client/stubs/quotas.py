@@ -10,11 +10,9 @@ from raftalloc.client.model.quota_edits import edit_quota_node
 from raftalloc.client.model.quotas import (
     definition_from_usage,
     model_warnings,
-    shadowing_warnings,
     subtype_warnings,
 )
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
-from raftalloc.values.agent_ids import infer_agent_type
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -159,37 +157,6 @@ async def check_kinds(
             *model_warnings(quota, fleet.gpu_models),
         )
     ]
-
-
-async def check_namesakes(quotas: QuotasService, name: str, *, is_new: bool) -> list[str]:
-    """Return warnings if a quota's namesake agent is charged elsewhere, or a new quota takes another's."""
-    warnings = await _check_name_is_reachable(quotas, name)
-    return warnings + await _check_name_shadows_none(quotas, name) if is_new else warnings
-
-
-async def _check_name_is_reachable(quotas: QuotasService, name: str) -> list[str]:
-    """Return a warning if the agent with a quota's name is charged to another quota."""
-    shorter = infer_agent_type(name)
-    try:
-        is_shadowed = shorter != name and await is_configured(quotas, shorter)
-    except RaftallocError:
-        return []
-    return list(shadowing_warnings([name], [shorter])) if is_shadowed else []
-
-
-async def _check_name_shadows_none(quotas: QuotasService, name: str) -> list[str]:
-    """Return a warning for each quota whose namesake agent is charged to the quota `name`."""
-    try:
-        known = await quotas.list_quotas(quotas_pb2.ListQuotasRequest())
-    except RaftallocError:
-        return []
-    warnings = list(shadowing_warnings([each.agent_type for each in known.quotas], [name]))
-    return _abridge(warnings, f"quotas are named like agents of {name}")
-
-
-def check_names_in_file(names: Sequence[str]) -> list[str]:
-    """Return a warning for each declared quota whose namesake agent is charged to another declared one."""
-    return _abridge(list(shadowing_warnings(names, set(names))), "quotas are named like agents")
 
 
 def _abridge(warnings: list[str], others: str) -> list[str]:

@@ -73,16 +73,6 @@ def test_surprising_changes_are_logged(session, caplog):
     session(scenario)
 
 
-@pytest.mark.parametrize("names", [("shop", "shop_42"), ("shop_42", "shop")])
-def test_quota_whose_namesake_agent_is_charged_elsewhere_is_logged(session, caplog, names):
-    async def scenario(manager):
-        for name in names:
-            await manager.set_quota(name, {})
-        assert caplog.text.count("ID shop_42 is charged to shop,") == 1
-
-    session(scenario)
-
-
 @pytest.mark.parametrize(
     ("agent", "derived", "expected"),
     [

@@ -182,10 +182,6 @@ def _edit(
         lambda client: quotas.edit_quota(client.quotas, name, settings, create=create)
     )
     _print_change(connection, response, settings)
-    is_new = before is None or before.implicit
-    _warn(
-        connection.call(lambda client: quotas.check_namesakes(client.quotas, name, is_new=is_new))
-    )
     warn_about_budgets(connection, name, before, response.quota.allowance)
 
 
@@ -316,7 +312,6 @@ def _plan_file_change(
     check_references(content, by_name)
     pin_versions(request, by_name)
     _warn_about_kinds(connection, request.nodes)
-    _warn(quotas.check_names_in_file([node.name for node in request.nodes]))
     return request, list(diff_quotas(request, by_name)), by_name
 
 

@@ -298,17 +298,3 @@ def test_show_lists_budget_delegations(fake_cluster, raftalloc):
     rows = [line.split() for line in raftalloc("quota", "show", "auditor").stdout.splitlines()]
     assert ["7", "auditor", "boss_1", "gpu", "2h", "1h", "0", "-"] in rows
     assert ["9", "7", "boss_1", "gpu", "2h", "0h", "0", "ended"] in rows
-
-
-@pytest.mark.parametrize("names", [("shop", "shop_42"), ("shop_42", "shop")])
-def test_quota_whose_namesake_agent_is_charged_elsewhere_gets_a_warning(cli, names):
-    first, second = (cli(f"quota set {name}") for name in names)
-    assert "warning" not in first.stderr
-    warning = " ".join(second.stderr.split())
-    assert "ID shop_42 is charged to shop," in warning
-    assert "--type shop_42" in warning
-
-
-def test_quota_with_a_hyphen_before_its_number_gets_no_warning(cli):
-    cli("quota set shop")
-    assert "warning" not in cli("quota set shop-43").stderr
