@@ -14,7 +14,7 @@ alerting:
 scrape_configs:
   # Use one job per cluster.
   - job_name: raftalloc
-    # The token that `up` writes, relative to this file. Other clusters have none.
+    # The token that `up` writes, relative to this file. Remove these lines for any other cluster.
     authorization:
       credentials_file: ../../local/metrics/token
     static_configs:

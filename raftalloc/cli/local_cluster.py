@@ -232,8 +232,8 @@ class LocalCluster:
             self.check_addresses(replica_id)
         create_ignored_directory(self.directory)
         self.ensure_certificates()
-        if self.is_generated:
-            create_token_file(self.directory / TOKEN_FILE)
+        # The shipped Prometheus configuration needs the file, even if the replicas do not.
+        create_token_file(self.directory / TOKEN_FILE)
         if to_start:
             self.started_data_dir = os.path.abspath(self.config.storage.data_dir)
         try:

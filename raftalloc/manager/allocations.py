@@ -98,7 +98,8 @@ class AllocationMixin(ManagerBase):
             pool: Use only nodes in this pool.
             provider: Use this provider, or one of a list, for the kinds that it offers.
             cancel_on_loss: By default, a loss cancels the `async with` block, which raises
-                `AllocationLost`. Blocking code cannot be cancelled, and raises when the block ends.
+                `AllocationLost`. Blocking code and async generators cannot be cancelled, and raise
+                when the block ends.
                 With False, a loss is only logged.
             on_notice: A function or coroutine function that receives the allocation when it gets a
                 preemption notice. It runs on the caller's loop, or in a thread for a blocking manager.

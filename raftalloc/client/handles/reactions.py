@@ -19,6 +19,7 @@ _REMEDY: Final = (
 )
 _LEASE_REMEDY: Final = f"pass a lease_ttl that outlasts an outage or a pause; or {_REMEDY}"
 _LEASE_CODES: Final = ("LEASE_EXPIRED", "LEASE_UNCONFIRMED")
+_ENTERING: Final = ("__aenter__", "enter_async_context")
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +75,12 @@ class LossGuard:
         return self._task is not None
 
     def enter(self) -> None:
-        """Guard the current task. A blocking `with` has none, and only raises at its end."""
+        """Guard the current task. A blocking `with` has none, and only raises at its end.
+
+        So does a block in an async generator, whose consumer would get the cancellation.
+        """
+        if _is_entered_by_generator():
+            return
         self._task = asyncio.current_task()
         assert self._task is not None
         self._earlier_cancellations = self._task.cancelling()
@@ -101,3 +107,18 @@ class LossGuard:
         if loss is not None:  # Renewal failed for good, as with a revoked token.
             message = f"the lease could not be renewed: {loss}"
             raise AllocationLost("LEASE_UNCONFIRMED", message, remedy=_REMEDY)
+
+
+def _is_entered_by_generator() -> bool:
+    """Return whether the `async with` being entered is in a generator that can yield from within it."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "__aenter__":
+        frame = frame.f_back
+    while frame is not None and frame.f_back is not None:
+        is_generator = bool(frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)
+        # Under `asynccontextmanager`, a generator only passes the block on to its caller.
+        is_manager = is_generator and frame.f_back.f_code.co_name == "__aenter__"
+        if not (is_manager or frame.f_code.co_name in _ENTERING):
+            return is_generator
+        frame = frame.f_back
+    return False

@@ -160,6 +160,41 @@ class TestWaiting:
 
 class TestLoss:
     @pytest.mark.slow
+    def test_loss_in_a_generator_raises_at_its_end_and_spares_the_consumer(
+        self, run, manager, embedded
+    ):
+        async def rows(other):
+            async with other.acquire(cpu=4, duration=0.1) as held:
+                yield held
+
+        async def consume(other):
+            async for held in rows(other):
+                await until(lambda held=held: held.lost)
+                await asyncio.sleep(0.05)
+
+        async def scenario():
+            async with embedded() as other:
+                with pytest.raises(AllocationLost):
+                    await consume(other)
+
+        run(scenario())
+
+    def test_loss_cancels_the_block_of_a_context_manager_around_acquire(
+        self, run, manager, embedded
+    ):
+        @asynccontextmanager
+        async def cores(other):
+            async with other.acquire(cpu=4, duration=0.1):
+                yield
+
+        async def scenario():
+            async with embedded() as other:
+                with pytest.raises(AllocationLost):
+                    async with cores(other):
+                        await asyncio.Event().wait()
+
+        run(scenario())
+
     def test_preemption_cancels_the_block_and_raises(self, run, manager, embedded):
         async def scenario():
             async with embedded() as other:

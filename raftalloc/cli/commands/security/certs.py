@@ -171,11 +171,9 @@ def issue(
         )
     else:
         _print_issued(issued, cluster_config.cluster_id)
-        for name in client or ():
-            if name != LOCAL:
-                output.print_line(
-                    f"give {name} a role with `raftalloc auth bind {name} --role agent`", error=True
-                )
+        for name in [each for each in client or () if each != LOCAL and not force]:
+            command = f"raftalloc auth bind {name} --role ROLE [--scope QUOTA]"
+            output.print_line(f"if {name} has no role yet, run `{command}`", error=True)
     if any(certificate.status == "stale" for certificate in issued):
         raise typer.Exit(int(output.Exit.FAILURE))
 

@@ -38,7 +38,7 @@ SPECS: Final = (
                 COMPACTED,
                 "allocation or request {subject} not found; history before {kept_from_ms} has been deleted",
                 "if the cluster has an archive, `raftalloc audit log --name ID` lists its records; "
-                "to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
+                "to keep more history, raise `storage.retention_gb`, and remove any `storage.retention_days`",
             ),
             Variant(
                 COMPACTED_LIVE,
