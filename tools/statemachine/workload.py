@@ -89,6 +89,7 @@ class Workload:
         self._favours_sizes = RandomSource(seed, "gpu memory").happens(1 / 4)
         self._favours_sums = RandomSource(seed, "sum limits").happens(1 / 3)
         self._favours_crowds = RandomSource(seed, "crowded windows").happens(1 / 4)
+        self._favours_limiters = RandomSource(seed, "limiters").happens(1 / 2)
         self._commands = Swarm(seed, "commands", (SPARSE, MIXED, MIXED))
         self._request_options = Swarm(seed, "request options", (MIXED, DENSE))
         self._other_options = Swarm(seed, "other options", (SPARSE, SPARSE, MIXED, MIXED, DENSE))
@@ -129,10 +130,8 @@ class Workload:
                 yield self._entry([self._gap()])
             elif self.state.rules.observed_pace and self.uses("call_bursts", 0.02):
                 yield from self._call_burst()
-            elif self.state.rules.held_rates and self.uses("held rates", 0.01):
-                yield from self._calls_of_holder()
-            elif self.state.rules.expiring_probes and self.uses("slow probes", 0.005):
-                yield from self._slow_probes()
+            elif self._favours_limiters and self.state.rules.held_rates and self.rng.happens(0.06):
+                yield from self.pick(self._calls_of_holder, self._slow_probes)()
             elif self._has_sums() and self.rng.happens(0.1):
                 yield from self._press_sums()
             elif self._has_crowds() and self.rng.happens(0.1):
