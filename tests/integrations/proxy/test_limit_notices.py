@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-import uuid
 
 import pytest
 from typer.testing import CliRunner
@@ -43,7 +42,7 @@ def test_limit_set_keeps_the_settings_that_it_omits(run, setting):
         shown = json.loads(run(f"limit set {name} {words} --json"))
         return shown["status"]["limit"] | {"name": ""}
 
-    edited, direct = (f"{way}-{uuid.uuid4().hex}" for way in ("edited", "direct"))
+    edited, direct = (f"{way}-{setting.encode().hex()}" for way in ("edited", "direct"))
     stored(edited, f"requests=600/min {setting}")
     assert stored(edited, "requests=700/min") == stored(direct, f"requests=700/min {setting}")
 

@@ -88,7 +88,7 @@ def test_each_call_gets_its_own_tier(team, manager, provider, listed):
     expect(team, manager, 1.5225 + 0.08 + 0.04)
 
 
-def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provider, listed):
+def test_a_price_that_the_operator_sets_applies_from_now(team, manager, provider, listed):
     listed("openai")
     provider.script = lambda: chat(300_000, 1000)
     ask(team, "gpt-5.4")
@@ -96,7 +96,7 @@ def test_a_price_that_the_operator_sets_reprices_the_report(team, manager, provi
     own = {"input_tokens": 1, "output_tokens": 2}
     manager.update_prices(token_rates={team.name: {"gpt-5.4": own}})
     ask(team, "gpt-5.4")
-    team.expect_cost(2 * 0.302)
+    team.expect_cost(1.5225 + 0.302)
     assert spent(team, manager) == pytest.approx(1.5225 + 0.302)
 
 

@@ -107,7 +107,9 @@ def test_set_quota_keeps_options_that_are_not_given(run, tmp_path):
             await manager.set_quota("a", {"cpu": 4}, agent_limits={"cpu": 1}, allocations_max=2)
             quota = await manager.set_quota("a", {"cpu": 5}, enforcement="soft")
             assert (quota.cpu.limit, quota.allocations_max, quota.soft) == (5, 2, True)
-            quota = await manager.set_quota("a", {}, allocations_max=None, enforcement="strict")
+            quota = await manager.set_quota(
+                "a", {"cpu": None}, allocations_max=None, enforcement="strict"
+            )
             assert (quota.cpu.limit, quota.allocations_max, quota.soft) == (None, None, False)
             request = ResourceRequest(agent_id="a_1", resources={"cpu": 1.5})
             rejected = await manager.allocate_resources(request)

@@ -95,6 +95,7 @@ def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     assert [line.split()[:2] for line in cli("price list").stdout.splitlines()] == [
         ["NAME", "USD"],
         ["cpu", "0.04"],
+        ["gpu:H100", "4"],
         ["gpu:h100", "5"],
         ["memory", "0.005"],
         ["llm:input_tokens", "2.5"],
@@ -102,7 +103,8 @@ def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     result = cli("analyze cost")
     assert "gpu has no price" in result.stderr
     assert "plus unpriced usage" in result.stdout
-    assert "both tokens and input_tokens" in cli("price set llm:tokens=1", 2).stderr
+    both = cli("price set llm:tokens=1 llm:input_tokens=2", 2)
+    assert "both tokens and input_tokens" in both.stderr
     assert "cpu" not in cli("price delete cpu").stdout
     assert "has no price" in cli("price delete cpu", 1).stderr
 
