@@ -16,7 +16,6 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     check_names,
 )
-from raftalloc.client.stubs.quotas import check_subtypes
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount, parse_limits
@@ -75,7 +74,7 @@ class FleetMixin(ManagerBase):
         )
         response = await self._client.fleet.register_node(request)
         self._connect().local_default.forget()
-        for note in (*response.notes, *await check_subtypes(self._client.quotas, request.capacity)):
+        for note in response.notes:
             _log.warning("%s", note)
 
     async def list_nodes(self) -> list[Node]:

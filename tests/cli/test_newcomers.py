@@ -1,7 +1,6 @@
 """The commands' first messages to a new user."""
 
 from raftalloc.cli.output import Exit
-from raftalloc.integrations.kubernetes.model.quantities import resource_kind
 
 
 def test_explain_states_a_single_blocker_once(cli):
@@ -15,19 +14,12 @@ def test_explain_says_one_core(cli):
     assert "1 cores" not in cli("explain cpu=2 -c size=s", Exit.FAILURE).stdout
 
 
-def test_subtype_outside_a_limit_is_named_at_registration_and_in_quota_show(cli):
-    warning = "the limit on disk does not cover disk.ssd"
+def test_limit_on_a_kind_covers_a_subtype_until_it_is_raised(cli):
     cli("quota set gap disk=100")
-    assert warning in cli("node register fast disk=500 disk.ssd=5000").stderr
-    assert warning in cli("quota show gap").stderr
-
-
-def test_kinds_of_a_kubernetes_node_are_no_gap_in_a_limit(cli):
-    names = ("cpu", "memory", "pods", "hugepages-2Mi", "nvidia.com/mig-1g.5gb", "rdma/hca")
-    cli("node register worker " + " ".join(f"{resource_kind(name)}=8" for name in names))
-    assert "does not cover" not in cli("quota set research cpu=2 memory=2").stderr
-    cli("node register other cpu.arm=8")
-    assert "does not cover cpu.arm;" in cli("quota show research").stderr
+    cli("node register fast disk=500 disk.ssd=5000")
+    assert "disk.*" in cli("submit disk.ssd=900 -a gap_1 --duration 1m", Exit.FAILURE).stderr
+    cli("quota set gap disk=1000")
+    cli("submit disk.ssd=900 -a gap_1 --duration 1m")
 
 
 def test_rate_limit_for_a_pattern_warns(cli):

@@ -15,10 +15,7 @@ from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
 from raftalloc.core.model.resources.sum_kinds import (
-    POD_SLOTS,
-    has_kubernetes_name,
     is_sum_kind,
-    sum_kind_of,
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import fold, parse_bool, parse_keyword, suggest
@@ -28,7 +25,7 @@ from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
@@ -107,40 +104,6 @@ def update_quota_node(
             "is required when a burst is set",
             "specify a duration such as 1h",
         )
-
-
-def subtype_warnings(
-    quota: quotas_pb2.QuotaNode,
-    offered: Collection[str],
-    *,
-    summed: Collection[str] = (),
-) -> Iterator[str]:
-    """Describe the limits that a request can avoid by naming an offered subtype of their kind.
-
-    `summed` lists the subtypes that a sum includes although they have a Kubernetes name.
-    """
-    allowance = quota.allowance
-    budgeted = {each.kind for each in allowance.budgets}
-    limited = {*quota.limits, *allowance.agent_limits, *budgeted}
-    unlimited = [kind for kind in offered if kind not in limited and kind != POD_SLOTS]
-    unsummed = [kind for kind in unlimited if has_kubernetes_name(kind) and kind not in summed]
-    # In a Kubernetes cluster, those are no substitutes for cores or memory.
-    substitutes = [kind for kind in unlimited if not (POD_SLOTS in offered and kind in unsummed)]
-    for kind in sorted(limited):
-        total = sum_kind_of(kind)
-        if is_sum_kind(kind):
-            uncovered = [each for each in unsummed if sum_kind_of(each) == kind]
-            remedy = "a subtype that counts as a Kubernetes resource is in no sum, so set a limit on each"
-        else:
-            uncovered = [each for each in substitutes if each.startswith(f"{kind}.")]
-            sum_helps = kind not in budgeted and not any(each in unsummed for each in uncovered)
-            if sum_helps and total in limited:
-                continue
-            target = f"'{total}' to cap their sum" if sum_helps else "each subtype"
-            remedy = f"set a limit on {target}"
-        if uncovered:
-            names = ", ".join(uncovered)
-            yield f"quota {quota.name}: the limit on {kind} does not cover {names}; {remedy}"
 
 
 def model_warnings(quota: quotas_pb2.QuotaNode, models: Sequence[str]) -> Iterator[str]:

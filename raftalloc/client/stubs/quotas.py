@@ -10,7 +10,6 @@ from raftalloc.client.model.quota_edits import edit_quota_node
 from raftalloc.client.model.quotas import (
     definition_from_usage,
     model_warnings,
-    subtype_warnings,
 )
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from raftalloc.client.stubs.generated import QuotasService, UsageService
 
 _EDIT_ATTEMPTS: Final = 32
-_WARNINGS_MAX: Final = 5
 
 
 async def edit_quota(
@@ -143,46 +141,12 @@ async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
 async def check_kinds(
     usage: UsageService, definitions: Iterable[quotas_pb2.QuotaNode]
 ) -> list[str]:
-    """Return a warning for each limit on an absent GPU model, or on a kind without its subtypes."""
+    """Return a warning for each limit on an absent GPU model."""
     try:
         fleet = await usage.utilization()
     except RaftallocError:
         return []  # Advice must not make a completed change look as if it had failed.
-    offered = [kind.kind for kind in fleet.kinds if kind.capacity]
-    return [
-        warning
-        for quota in definitions
-        for warning in (
-            *subtype_warnings(quota, offered, summed=fleet.summed_subtypes),
-            *model_warnings(quota, fleet.gpu_models),
-        )
-    ]
-
-
-def _abridge(warnings: list[str], others: str) -> list[str]:
-    rest = warnings[_WARNINGS_MAX:]
-    return [*warnings[:_WARNINGS_MAX], f"{len(rest)} more {others}"] if rest else warnings
-
-
-async def check_subtypes(quotas: QuotasService, offered: Iterable[str]) -> list[str]:
-    """Return a warning for each quota whose limits do not cover a subtype among `offered`."""
-    subtypes = sorted(kind for kind in offered if "." in kind)
-    if not subtypes:
-        return []
-    try:
-        known = await quotas.list_quotas(quotas_pb2.ListQuotasRequest())
-    except RaftallocError:
-        return []  # A node's own role may not read quotas.
-    warnings = [
-        warning
-        for usage in known.quotas
-        for warning in subtype_warnings(
-            definition_from_usage(usage, usage.agent_type),
-            subtypes,
-            summed=known.summed_subtypes,
-        )
-    ]
-    return _abridge(warnings, "limits do not cover a subtype")
+    return [each for quota in definitions for each in model_warnings(quota, fleet.gpu_models)]
 
 
 async def is_configured(quotas: QuotasService, name: str) -> bool:

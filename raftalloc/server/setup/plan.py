@@ -20,7 +20,7 @@ from raftalloc.api.v1 import access_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.setup import ConfigChange
-from raftalloc.client.stubs.quotas import check_kinds, check_subtypes
+from raftalloc.client.stubs.quotas import check_kinds
 from raftalloc.config import Config
 from raftalloc.config.document import flatten
 from raftalloc.core.model.cluster.access import MANAGE_ACCESS, MANAGE_QUOTAS
@@ -192,12 +192,6 @@ class Plan:
             self.notes.extend(
                 await check_kinds(client.usage, (each.request for each in quotas.values()))
             )
-        suppliers = (self._wanted.get(section, {}).values() for section in ("nodes", "providers"))
-        offered = {
-            kind for entries in suppliers for each in entries for kind in each.request.capacity
-        }
-        warnings = await check_subtypes(client.quotas, offered)
-        self.notes.extend([each for each in warnings if each not in self.notes])
         return rejections
 
     def _write_order(self) -> Callable[[str], int]:

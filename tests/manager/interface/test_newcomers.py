@@ -61,14 +61,17 @@ def test_long_wait_for_a_model_names_the_holders_of_gpus(manager, monkeypatch, c
 
 
 @pytest.mark.parametrize("quota_first", [False, True])
-def test_limit_that_misses_a_subtype_warns(manager, caplog, quota_first):
+def test_limit_on_a_kind_covers_a_subtype(manager, quota_first):
     steps = [
         lambda: manager.register_node("fast", {"disk.ssd": 5000}),
         lambda: manager.set_quota("gap", {"disk": 100}),
     ]
     for step in reversed(steps) if quota_first else steps:
         step()
-    assert caplog.text.count("the limit on disk does not cover disk.ssd") == 1
+    with pytest.raises(Rejected, match="quota gap"):
+        manager.acquire({"disk.ssd": 900}, agent_id="gap_1")
+    with manager.acquire({"disk.ssd": 60}, agent_id="gap_1"):
+        assert manager.get_quota_usage("gap")["disk"].used == 60
 
 
 def test_rate_limit_for_a_pattern_warns(manager, caplog):

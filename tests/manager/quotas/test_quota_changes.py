@@ -62,17 +62,6 @@ def test_concurrent_updates_lose_nothing(session):
     session(scenario)
 
 
-def test_surprising_changes_are_logged(session, caplog):
-    async def scenario(manager):
-        await manager.set_quota("team", {"disk": 1, "disk.ssd": 1})
-        await manager.set_quota("a", {}, parent="team")
-        assert "quota " not in caplog.text
-        await manager.set_quota("a", {"disk": 1})
-        assert "the limit on disk does not cover disk.ssd" in caplog.text
-
-    session(scenario)
-
-
 @pytest.mark.parametrize(
     ("agent", "derived", "expected"),
     [

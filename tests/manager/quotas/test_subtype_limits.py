@@ -3,7 +3,6 @@
 import pytest
 
 from raftalloc import ConfigError, InvalidRequest, Rejected
-from raftalloc.client.model.quotas import parse_quota_node, subtype_warnings
 
 SETUP = """
 quotas:
@@ -51,33 +50,3 @@ def test_only_limits_can_name_a_sum(manager, tmp_path):
     for kind in ("gpu.*", "unknown.*", "disk.s*"):
         with pytest.raises(InvalidRequest, match="not a valid resource kind"):
             manager.set_quota("a", {kind: 1})
-
-
-def test_following_the_warning_ends_it(manager, caplog):
-    manager.set_quota("a", {"disk": 1})
-    assert "'disk.*'" in caplog.text
-    caplog.clear()
-    manager.set_quota("a", {"disk": 1, "disk.*": 1})
-    assert "does not cover" not in caplog.text
-
-
-def test_warning_advises_no_sum_for_a_budget():
-    quota = parse_quota_node("a", {"limits": {"api_quota": "5/day"}})
-    (warning,) = subtype_warnings(quota, ["api_quota.maps"])
-    assert "*" not in warning
-
-
-def test_sum_warns_only_of_the_subtypes_that_it_leaves_out(manager, caplog):
-    manager.set_quota("a", {"cpu.*": 4})
-    manager.register_node("big", {"cpu.amd_epyc_9654": 64})
-    assert "does not cover" not in caplog.text
-
-    manager.register_node("k8s", {"cpu.pods": 110, "cpu.example_com_fpga": 2})
-    manager.set_quota("a", {"cpu.*": 8})
-    assert caplog.text.count("the limit on cpu.* does not cover cpu.example_com_fpga;") == 2
-
-
-def test_sum_warns_of_a_subtype_with_a_kubernetes_name_that_is_not_summed():
-    quota = parse_quota_node("a", {"limits": {"cpu.*": 4}})
-    (warning,) = subtype_warnings(quota, ["cpu.amd_epyc_9654", "cpu.x86_64"])
-    assert "does not cover cpu.amd_epyc_9654;" in warning

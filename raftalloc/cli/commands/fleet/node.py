@@ -13,7 +13,6 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.fleet.maintenance import DrainOptions, book_maintenance, format_window
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
-from raftalloc.client.stubs.quotas import check_subtypes
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, display_unit, unit_scale
 from raftalloc.core.model.resources.card_identity import UUIDS_PREFIX
@@ -185,8 +184,6 @@ def register(
     connection.show(response, lambda: _print_node(response.node))
     for note in response.notes:
         output.print_line(f"note: {note}", error=True)
-    for warning in connection.call(lambda client: check_subtypes(client.quotas, request.capacity)):
-        output.print_line(f"warning: {warning}", error=True)
     if attribute:
         _note_overridden_pool(request.attributes.get(POOL_ATTRIBUTE), response.node)
 
