@@ -15,7 +15,9 @@ from raftalloc.client.model.budgets import (
 )
 from raftalloc.client.model.quotas import parse_quota_node, update_quota_node
 from raftalloc.client.model.removals import is_none, removed_period
+from raftalloc.core.model.quantities import base_kind
 from raftalloc.core.model.quotas.periods import rate_period_ms
+from raftalloc.core.model.resources.sum_kinds import sum_kind_of
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import by_kind, parse_budget_kind
 from raftalloc.values.quantities import parse_limits
@@ -66,10 +68,23 @@ def check_limit_edits(table: Any, *, field: str) -> None:
 
 
 def _edit_amounts(quota: QuotaNode, key: str, table: Mapping[str, Any]) -> None:
-    entries = by_kind(table, key)
+    entries = _merge_spellings(getattr(quota.allowance, key), by_kind(table, key))
     for kind in entries:
         getattr(quota.allowance, key).pop(kind, None)
     quota.MergeFrom(parse_quota_node("", {key: _without_removals(entries)}))
+
+
+def _merge_spellings(stored: Mapping[str, int], entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Let `disk` and `disk.*` edit one limit, unless the quota or the edit has both."""
+    merged = dict(entries)
+    for kind in entries:
+        base, total = base_kind(kind), sum_kind_of(base_kind(kind))
+        other = base if kind == total else total
+        is_only_other = other in stored and kind not in stored and other not in entries
+        # A rate kind's limit may belong to a cap, which cannot be on a sum.
+        if kind in (base, total) and is_only_other and not rate_period_ms(kind):
+            merged |= {base: None, total: entries[kind]}
+    return merged
 
 
 def _edit_rules(quota: QuotaNode, table: Mapping[str, Any]) -> None:
@@ -86,7 +101,7 @@ def _without_removals(entries: Mapping[str, Any]) -> dict[str, Any]:
 def _edit_limits(quota: QuotaNode, table: Mapping[str, Any]) -> list[Budget]:
     """Return the caps that were set. A cap, such as 10000/day, is a budget with an implied limit."""
     added = {}
-    for kind, value in by_kind(table, "limits").items():
+    for kind, value in _merge_spellings(quota.limits, by_kind(table, "limits")).items():
         if is_none(value):
             _remove_limit(quota, kind)
         elif rate_period_ms(kind) and (period := removed_period(value)):

@@ -50,3 +50,13 @@ def test_only_limits_can_name_a_sum(manager, tmp_path):
     for kind in ("gpu.*", "unknown.*", "disk.s*"):
         with pytest.raises(InvalidRequest, match="not a valid resource kind"):
             manager.set_quota("a", {kind: 1})
+
+
+def test_either_spelling_edits_the_limit_on_a_sum(manager):
+    manager.set_quota("team", {"disk": 200})
+    assert manager.get_quota_usage("team")["disk.*"].limit == 200
+    manager.set_quota("other", {"disk": 100})
+    manager.set_quota("other", {"disk.*": 300})
+    manager.acquire({"disk.hdd": 300}, agent_id="other_1").release()
+    manager.set_quota("other", {"disk": None})
+    manager.acquire({"disk.hdd": 900}, agent_id="other_1").release()

@@ -46,7 +46,7 @@ def test_start_up_and_an_apply_interrupted_after_every_write_agree(manager, path
         with pytest.raises(InterruptedError):
             manager.run(apply_as(manager.asynchronous.client, path, FLEET, interrupt))
         attempts += 1
-    assert attempts == 15
+    assert attempts == 14
     with SyncResourceManager(config_path=path) as started:
         assert started.export_config() == manager.export_config()
         started.get_reservation("nightly").cancel()
