@@ -440,6 +440,7 @@ EVENTS: tuple[Event, ...] = (
         "llm", "h", "local", 1, 9000, rate_limited=1, awaited_budget="cost of quota:risk, workflow:",
         awaited_bill=(("tokens", 5),), budget_claim=5000, budget_since_ms=7000,
     ),
+    throttle_events.RateDrawn("llm", "h", "local", 1, 9000, probe_until_ms=8000, held_rate=True),
 )  # fmt: skip
 
 
