@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.errors import Rejected
@@ -10,7 +11,7 @@ from raftalloc.integrations.llm.refusals import explain_rejection
 from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
-    from raftalloc import Permit, RateLimiter
+    from raftalloc import Permit, RateLimiter, SyncRateLimiter
     from raftalloc.integrations.llm.call import Quote
 
 PROBE_POLL_SECONDS: Final = 0.5
@@ -63,7 +64,7 @@ class Admission:
         self._unpriced = error
 
 
-async def admit_request(limiter: RateLimiter, timeout: float) -> Permit:
+async def admit_request(limiter: RateLimiter, timeout: float | None) -> Permit:
     """Wait for the permit of a call that uses no tokens. Raises `RaftallocError`."""
     admission = Admission(limiter.name, timeout)
     while True:
@@ -73,3 +74,15 @@ async def admit_request(limiter: RateLimiter, timeout: float) -> Permit:
             if not (delay := admission.probe_delay(error)):
                 raise
         await asyncio.sleep(delay)
+
+
+def admit_request_blocking(limiter: SyncRateLimiter, timeout: float | None) -> Permit:
+    """See `admit_request`."""
+    admission = Admission(limiter.name, timeout)
+    while True:
+        try:
+            return limiter.acquire(timeout=admission.time_left())
+        except Rejected as error:
+            if not (delay := admission.probe_delay(error)):
+                raise
+        time.sleep(delay)

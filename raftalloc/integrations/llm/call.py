@@ -226,6 +226,7 @@ class Call(Exchange):
         self._errors = errors
         self._on_settled = on_settled
         self._is_final = False
+        self._has_stopped = False
         # Reentrant, because the garbage collector can close the response on the sweeper's thread.
         self._lock = threading.RLock()
         if plan.is_stream:
@@ -285,6 +286,11 @@ class Call(Exchange):
         """Bill the final usage of a background call, and let later estimates learn from it."""
         self.amend(reader)
         self._on_settled(self, reader)
+
+    def on_stopped(self) -> None:
+        """Replace the hold of a background call that has ended without usage by its best estimate."""
+        self._has_stopped = True
+        self.amend(self._reader)
 
     def _report(self, error: BaseException | None) -> None:
         reader = self._reader
@@ -352,6 +358,9 @@ class Call(Exchange):
             output = reserved.output_tokens // counting.output_weight
             output = max(output, min(estimate.output, DEFAULT_OUTPUT_TOKENS), visible)
             counted = reader.usage(Tokens(reserved.input_tokens, output))
+        is_running = reader.is_background and reader.pending_id and not self._has_stopped
+        if is_running and usage.output <= cautious.output:
+            usage = self.quote.price_cautious()
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
 
     def _is_unmetered(self) -> bool:
@@ -359,6 +368,37 @@ class Call(Exchange):
         has_succeeded = self.feedback is not None and self.feedback.outcome is CallOutcome.SUCCESS
         pricing = self.quote.pricing()
         return self.plan.hides_cost and (has_succeeded or bool(pricing and pricing.tokens_priced))
+
+
+class CountedRequest(Exchange):
+    """A call that costs one request, or without a permit nothing. Its body is not interpreted."""
+
+    def __init__(self, permit: Permit | None, errors: NetworkErrors) -> None:
+        super().__init__()
+        self._permit = permit
+        self._errors = errors
+
+    def on_chunk(self, chunk: bytes) -> None:
+        if not chunk:
+            self.end()
+
+    def _report(self, error: BaseException | None) -> None:
+        if self._permit is None:
+            return
+        if isinstance(error, self._errors.failures):
+            feedback = Feedback(CallOutcome.FAILURE, type(error).__name__)
+        elif self._status:
+            feedback = classify(self._status, {}, self._headers)
+        else:
+            feedback = Feedback(CallOutcome.UNKNOWN)
+        is_free = self._status >= 500 or isinstance(error, self._errors.not_sent)
+        self._permit.settle(
+            outcome=feedback.outcome,
+            retry_after=feedback.retry_after,
+            reason=feedback.reason,
+            scope=feedback.scope,
+            usage=TokenUsage() if is_free else None,
+        )
 
 
 class Retrieval(Exchange):
@@ -370,8 +410,12 @@ class Retrieval(Exchange):
 
     def _report(self, error: BaseException | None) -> None:  # noqa: ARG002
         reader = self._reader
-        if self._status < 300 and reader.has_final_usage:
+        if self._status >= 300:
+            return
+        if reader.has_final_usage:
             self._call.on_retrieved(reader)
+        elif reader.has_stopped:
+            self._call.on_stopped()
 
 
 class Sweeper:

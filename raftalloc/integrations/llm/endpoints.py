@@ -100,7 +100,17 @@ def counts_tokens(path: str) -> bool:
 def manages_llm_data(path: str) -> bool:
     """Check for the path of an LLM provider's models, jobs or stored data."""
     is_versioned = re.search(r"/(v\d\w*|openai)/", path)  # A plain /files is any API's.
-    return bool((is_versioned and _MANAGEMENT.match(path)) or stored_response_id(path))
+    return bool(is_versioned and _MANAGEMENT.match(path)) or path.endswith("/models")
+
+
+def needs_no_permit(method: str, path: str) -> bool:
+    """Check for a request that counts tokens, lists models, or follows up on earlier work."""
+    if stored_response_id(path):
+        return True
+    if method == "POST":
+        # A caller whose budget is spent must still be able to cancel its work.
+        return path.endswith("/cancel") or counts_tokens(path)
+    return is_standard_free_call(method, path)
 
 
 def stored_response_id(path: str) -> str:

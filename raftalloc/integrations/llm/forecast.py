@@ -1,10 +1,10 @@
 """Estimate what a request does not state, from the calls that came before it.
 
 A request may have no output limit, and may have input whose tokens it does not show. Budgets then
-hold a cautious estimate. For output, that shrinks towards twice the largest recent usage as calls
-are seen. For input it never shrinks, because one attachment says nothing about the next.
+hold a cautious estimate. Earlier calls can raise it but never lower it, because a short answer or a
+small attachment says nothing about the next.
 Only the typical usage must fit the balance, so caution makes calls wait but never rejects one.
-Nor is caution billed: a call that reports no usage costs its best estimate.
+A call that ends without reporting its usage costs its best estimate, not the cautious one.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from raftalloc.integrations.llm.recent import Recent
 CAUTIOUS_OUTPUT_TOKENS: Final = 32_768
 CAUTIOUS_INPUT_TOKENS: Final = 200_000
 SAMPLES_MAX: Final = 64
-HALVING_SAMPLES: Final = 4
-"""The number of calls that halves the cautious output estimate."""
 _BACKGROUND: Final = "\nbackground"
 """Ends the key of background calls, which are usually far longer than the others."""
 
@@ -105,13 +103,12 @@ class Forecaster:
         else:
             may_add_input = unknowns.images or unknowns.is_background
             unreported = _likely_surplus(unknowns, similar, stored) if may_add_input else 0
-            surplus += caution
+            surplus = max(surplus + caution, unreported if unknowns.is_background else 0)
         typical = cautious = estimate.output
         if unknowns.output:
             choices = max(1, estimate.output // DEFAULT_OUTPUT_TOKENS)
             seen = _samples(self._outputs, key, unknowns)
-            floor = CAUTIOUS_OUTPUT_TOKENS * HALVING_SAMPLES // (HALVING_SAMPLES + len(seen))
-            cautious = max(choices * floor, 2 * max(seen, default=0))
+            cautious = max(choices * CAUTIOUS_OUTPUT_TOKENS, 2 * max(seen, default=0))
             if seen:
                 typical = max(1, sum(seen) // len(seen))
         return Forecast(Tokens(prompt, typical), Tokens(prompt + surplus, cautious), unreported)

@@ -48,10 +48,6 @@ _UNMETERED: Final = (
     "the real cost of batch jobs, video, hosted agents and other calls that report no usage is "
     "missing from budgets and cost reports; compare with the provider's bill"
 )
-_BACKGROUND: Final = (
-    "a background call counts against its budget only at an estimate, until this process retrieves "
-    "its result; retrieve results before you start more"
-)
 _ANY_CALLER: Final = Caller()
 
 _log = logging.getLogger(__name__)
@@ -59,10 +55,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The usage of earlier calls, the background calls whose usage is still to come, and the warnings given."""
+    """What earlier calls have left behind.
+
+    Attributes:
+        unfinished: The background calls whose usage is still to come.
+        lacks_usage_option: The endpoints and models that reject `include_usage`.
+    """
 
     forecaster: Forecaster = field(default_factory=Forecaster)
     unfinished: Recent[Call] = field(default_factory=Recent)
+    lacks_usage_option: Recent[bool] = field(default_factory=Recent)
     warnings: set[str] = field(default_factory=set)
 
     def warn_once(self, message: str) -> None:
@@ -109,16 +111,14 @@ class Meter:
         self._sweeper = Sweeper(may_abandon=sweeps)
         self._forecaster = history.forecaster
         self._has_prices = False
+        self.lacks_usage_option = history.lacks_usage_option
         self.warn_once = history.warn_once
 
     def plan(
         self, method: str, path: str, content: bytes | JsonObject, host: str = ""
     ) -> Plan | None:
-        """Return the expected cost of a request or a parsed form, or None if it needs no permit."""
-        # A caller whose budget is spent must still be able to cancel its work.
-        is_cancellation = path.endswith("/cancel")
-        is_free = endpoints.counts_tokens(path) or endpoints.stored_response_id(path)
-        if method != "POST" or is_cancellation or is_free:
+        """Return the expected cost of a request or a parsed form, or None if it can use no tokens."""
+        if method != "POST" or endpoints.needs_no_permit(method, path):
             return None
         if path.endswith("/batches"):
             self.warn_once(_UNMETERED)
@@ -257,8 +257,6 @@ class Meter:
                 )
         if plan.hides_cost and pricing and pricing.tokens_priced:
             self.warn_once(_UNMETERED)
-        if plan.is_background and pricing and (pricing.cost_budgeted or pricing.balances):
-            self.warn_once(_BACKGROUND)
         call = Call(permit, quote, self._errors, self._on_settled)
         self._sweeper.watch(call)
         return call

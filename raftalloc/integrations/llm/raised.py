@@ -71,6 +71,18 @@ def report_raised(
             _attempt.reset(token)
 
 
+def find_response(http: ModuleType, error: BaseException) -> httpx2.Response | None:
+    """Return the response that an exception carries, if its body has been read."""
+    cause = _find_cause(http, error, None)
+    if isinstance(cause, BaseException):
+        return None
+    try:
+        cause.content  # noqa: B018
+    except http.ResponseNotRead:
+        return None
+    return cause
+
+
 def _add_hooks(hooks: dict[str, list[Any]], *, is_sync: bool) -> None:
     """Run last among any request hooks, and first among any response hooks."""
     last = _note_request if is_sync else _note_async_request

@@ -37,6 +37,7 @@ class ResponseReader:
         error: The response's error object, which may also follow HTTP 200.
         is_background: Whether the provider goes on generating if the connection closes.
         pending_id: The ID of a response that was still running at the last report.
+        has_stopped: Whether the last report had a final status, such as that of a cancelled call.
         response_id: The ID of a finished response that a later request can continue.
         exact_counts: The final counts, once `usage` has found them to be exact.
         reported: The provider's own counts.
@@ -48,6 +49,7 @@ class ResponseReader:
         self.complete = False
         self.error: JsonObject = {}
         self.pending_id = ""
+        self.has_stopped = False
         self.response_id = ""
         self.exact_counts: Counts | None = None
         self.reported = ReportedUsage()
@@ -203,6 +205,7 @@ class ResponseReader:
         if "status" in document or document.get("usage"):
             is_running = document.get("status") in _UNFINISHED
             self.pending_id = as_text(document.get("id"))[:_ID_LENGTH_MAX] if is_running else ""
+            self.has_stopped = not is_running
         self.is_background |= document.get("background") is True
         is_interaction = "total_input_tokens" in as_object(document.get("usage"))
         if is_interaction or document.get("object") == "response":

@@ -115,6 +115,12 @@ def unmetered_call(limit: str, model: str) -> Rejected:
     return Rejected("UNMETERED_CALL", message, remedy=remedy)
 
 
+def unpriced_api(limit: str) -> Rejected:
+    # The cluster asks for token prices, with which this API would cost nothing.
+    remedy = f"run `raftalloc price set {limit}:requests=PRICE`, per million requests"
+    return Rejected("UNPRICED_MODEL", f"{limit} has no price for the cost budget", remedy=remedy)
+
+
 def unpriced_tool(limit: str, tool: str) -> Rejected:
     # A price for the model alone would replace its list prices.
     command = shlex.join(("raftalloc", "price", "set", f"{limit}:requests=PRICE"))

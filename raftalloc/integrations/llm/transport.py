@@ -9,23 +9,31 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar, cast, overload
 
-from raftalloc import RateLimiter, SyncRateLimiter
+from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.limiter import caller_key, principal_key
-from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.integrations.llm.body import AsyncMeteredBody, MeteredBody
-from raftalloc.integrations.llm.call import Exchange, NetworkErrors, Plan
-from raftalloc.integrations.llm.endpoints import manages_llm_data
+from raftalloc.client.throttle.permit import bind_to_loop
+from raftalloc.errors import InvalidRequest, RaftallocError, RateLimited, Rejected
+from raftalloc.integrations.llm import stream_usage
+from raftalloc.integrations.llm.admission import admit_request, admit_request_blocking
+from raftalloc.integrations.llm.body import (
+    AsyncFilteredBody,
+    AsyncMeteredBody,
+    FilteredBody,
+    MeteredBody,
+)
+from raftalloc.integrations.llm.call import CountedRequest, Exchange, NetworkErrors, Plan
+from raftalloc.integrations.llm.endpoints import manages_llm_data, model_name, needs_no_permit
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter, process_history
 from raftalloc.integrations.llm.nesting import Offer, take_offer
+from raftalloc.integrations.llm.payload import parse_object
 from raftalloc.integrations.llm.providers import find_provider
-from raftalloc.integrations.llm.raised import report_raised
-from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error
+from raftalloc.integrations.llm.raised import find_response, report_raised
+from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error, unpriced_api
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,6 +41,7 @@ if TYPE_CHECKING:
 
     import httpx2
 
+    from raftalloc import Permit
     from raftalloc.integrations.llm.payload import JsonObject
 
 # The outer client builds requests, authenticates and follows redirects. The inner one only sends.
@@ -45,8 +54,7 @@ _LIMITER_SOURCES: Final = {
     SyncRateLimiter: "SyncResourceManager.rate_limiter()",
     RateLimiter: "ResourceManager.rate_limiter() or manager.asynchronous.rate_limiter()",
 }
-
-_log = logging.getLogger(__name__)
+_PROVIDER_FAULTS: Final = ("CIRCUIT_OPEN", "PROVIDER_BLOCKED")
 
 
 class _Closeable(Protocol):
@@ -87,8 +95,8 @@ def rate_limited(
 ) -> Any:
     """Wrap an LLM SDK's HTTP client so that model calls obey rate limits and budgets, and record their bill.
 
-    Only POST requests are limited. For an API that uses other methods, call `limiter.acquire()`
-    around each request, or use `raftalloc proxy --api`.
+    A request of any method counts against the request rate, except one that lists models, counts
+    tokens, cancels work or retrieves a stored response.
 
     Example:
         openai.AsyncOpenAI(http_client=rate_limited(openai.DefaultAsyncHttpxClient(), limiter))
@@ -181,6 +189,13 @@ def _derive(implementation: type, base: type) -> Any:
     return type(implementation.__name__, (implementation, base), {})
 
 
+class _UsageRequest(NamedTuple):
+    """A copy of a request that asks for its stream's usage, and the key of its endpoint and model."""
+
+    request: httpx2.Request
+    key: str
+
+
 @dataclass(eq=False)
 class _MeteredTransport:
     http: ModuleType
@@ -189,22 +204,36 @@ class _MeteredTransport:
     """The caller's client or transport. Unlike a client, a transport can be used again after closing."""
     choose_limiter: Callable[[str], object]
     meter: Meter
-    has_warned: bool = False
 
-    def _warn_if_unlimited(self, request: httpx2.Request) -> None:
-        """Warn once. Counting these requests instead could stall programs that work today."""
-        if request.method == "POST" or self.has_warned or manages_llm_data(request.url.path):
-            return
-        self.has_warned = True
-        _log.warning(
-            "rate_limited() limits only POST requests, so %s requests to %s are not limited; "
-            "make each inside `with limiter.acquire():`, or use `raftalloc proxy --api`",
-            request.method,
-            request.url.host,
+    def _ask_for_usage(self, request: httpx2.Request) -> _UsageRequest | None:
+        url = request.url
+        may_change = request.method == "POST" and stream_usage.takes_usage_option(url.path)
+        if not may_change or stream_usage.is_signed(request.headers):
+            return None
+        try:
+            body = parse_object(request.content)
+        except self.http.RequestNotRead:
+            return None
+        key = f"{url.host} {url.port} {url.path} {model_name(url.path, body)}"
+        if self.meter.lacks_usage_option.get(key):
+            return None
+        content = stream_usage.ask_for_usage(url.path, body)
+        if not content:
+            return None
+        headers = request.headers.copy()
+        for name in ("content-length", "transfer-encoding"):
+            headers.pop(name, None)
+        asking = self.http.Request(
+            "POST", url, headers=headers, content=content, extensions=request.extensions
         )
+        return _UsageRequest(asking, key)
+
+    def _raised_for_usage_option(self, error: Exception) -> bool:
+        """Check whether a hook or a transport raised the provider's rejection of the option."""
+        response = find_response(self.http, error)
+        return response is not None and _rejects_usage_option(response)
 
     def _plan(self, request: httpx2.Request) -> Plan | None:
-        self._warn_if_unlimited(request)
         try:
             content: bytes | JsonObject = request.content
         except self.http.RequestNotRead:  # a streamed upload, which must not be buffered
@@ -250,22 +279,66 @@ class _MeteredTransport:
         status, headers, body = refusal.to_response(provider.error_format)
         return cast("httpx2.Response", self.http.Response(status, headers=headers, json=body))
 
+    def _count(self, request: httpx2.Request, permit: Permit) -> Exchange | None:
+        """Start a request that uses no tokens."""
+        if not manages_llm_data(request.url.path):
+            return CountedRequest(permit, _network_errors(self.http))
+        # A request's price is meant for the job itself, and not for each look at it.
+        permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
+        return None
+
     def _relay(self, response: httpx2.Response, body: Any, exchange: Exchange) -> httpx2.Response:
-        headers = response.headers.copy()
-        if headers.pop("content-encoding", None):  # the body is already decompressed
-            headers.pop("content-length", None)
+        relayed = self._with_body(response, body)
+        if "content-length" in response.headers and "content-encoding" not in response.headers:
+            relayed.headers["content-length"] = response.headers["content-length"]
         if exchange.feedback and exchange.feedback.is_permanent:
-            headers.update(NO_RETRY)
-        relayed = self.http.Response(
+            relayed.headers.update(NO_RETRY)
+        return relayed
+
+    def _with_body(self, response: httpx2.Response, body: Any) -> httpx2.Response:
+        """Return an unread copy of a response, with a body that is already decompressed."""
+        headers = response.headers.copy()
+        for name in ("content-encoding", "content-length"):
+            headers.pop(name, None)
+        copy = self.http.Response(
             response.status_code, headers=headers, stream=body, extensions=response.extensions
         )
-        return cast("httpx2.Response", relayed)
+        return cast("httpx2.Response", copy)
 
 
 class _Transport(_MeteredTransport):
     client: httpx2.Client
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        asking = self._ask_for_usage(request)
+        if asking is None:
+            return self._attempt(request)
+        if response := self._attempt_with_usage(asking.request):
+            return response
+        response = self._attempt(request)
+        if response.is_success:
+            self.meter.lacks_usage_option.put(asking.key, True)
+        return response
+
+    def _attempt_with_usage(self, request: httpx2.Request) -> httpx2.Response | None:
+        """Return the response without its usage event, or None if the provider rejects the option."""
+        try:
+            response = self._attempt(request)
+        except Exception as error:
+            if self._raised_for_usage_option(error):
+                return None
+            raise
+        if response.is_success:
+            body = _derive(FilteredBody, self.http.SyncByteStream)(response)
+            return self._with_body(response, body)
+        if response.status_code not in stream_usage.INVALID_STATUSES:
+            return response
+        content = response.read()
+        if _rejects_usage_option(response):
+            return None
+        return self._with_body(response, self.http.ByteStream(content))
+
+    def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
         caller = None
         try:
@@ -276,6 +349,15 @@ class _Transport(_MeteredTransport):
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
+            elif not needs_no_permit(request.method, request.url.path):
+                with _sparing_stored_data(request):
+                    limiter = self._limiter("", SyncRateLimiter)
+                    caller = caller_key(limiter, "")
+                    exchange = self._take_over(request, caller)
+                    if exchange is None:
+                        with _asking_for_request_price(limiter.name):
+                            permit = admit_request_blocking(limiter, _wait(request))
+                        exchange = self._count(request, permit)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
@@ -298,6 +380,35 @@ class _AsyncTransport(_MeteredTransport):
     client: httpx2.AsyncClient
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        asking = self._ask_for_usage(request)
+        if asking is None:
+            return await self._attempt(request)
+        if response := await self._attempt_with_usage(asking.request):
+            return response
+        response = await self._attempt(request)
+        if response.is_success:
+            self.meter.lacks_usage_option.put(asking.key, True)
+        return response
+
+    async def _attempt_with_usage(self, request: httpx2.Request) -> httpx2.Response | None:
+        """Return the response without its usage event, or None if the provider rejects the option."""
+        try:
+            response = await self._attempt(request)
+        except Exception as error:
+            if self._raised_for_usage_option(error):
+                return None
+            raise
+        if response.is_success:
+            body = _derive(AsyncFilteredBody, self.http.AsyncByteStream)(response)
+            return self._with_body(response, body)
+        if response.status_code not in stream_usage.INVALID_STATUSES:
+            return response
+        content = await response.aread()
+        if _rejects_usage_option(response):
+            return None
+        return self._with_body(response, self.http.ByteStream(content))
+
+    async def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
         caller = None
         try:
@@ -308,6 +419,16 @@ class _AsyncTransport(_MeteredTransport):
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
+            elif not needs_no_permit(request.method, request.url.path):
+                with _sparing_stored_data(request):
+                    limiter = self._limiter("", RateLimiter)
+                    caller = caller_key(limiter, "")
+                    exchange = self._take_over(request, caller)
+                    if exchange is None:
+                        with _asking_for_request_price(limiter.name):
+                            permit = await admit_request(limiter, _wait(request))
+                        bind_to_loop(permit)
+                        exchange = self._count(request, permit)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
@@ -324,6 +445,31 @@ class _AsyncTransport(_MeteredTransport):
 
     async def aclose(self) -> None:
         await self.wrapped.aclose()
+
+
+def _rejects_usage_option(response: httpx2.Response) -> bool:
+    return stream_usage.rejects_usage_option(response.status_code, response.content)
+
+
+@contextlib.contextmanager
+def _sparing_stored_data(request: httpx2.Request) -> Iterator[None]:
+    """Let only the rate stop a request for an LLM provider's stored data, which is already paid for."""
+    try:
+        yield
+    except RaftallocError as error:
+        is_over_rate = isinstance(error, RateLimited) and error.code not in _PROVIDER_FAULTS
+        if is_over_rate or not manages_llm_data(request.url.path):
+            raise
+
+
+@contextlib.contextmanager
+def _asking_for_request_price(limit: str) -> Iterator[None]:
+    try:
+        yield
+    except Rejected as error:
+        if error.code == "UNPRICED_MODEL":
+            raise unpriced_api(limit) from None
+        raise
 
 
 def _form_fields(request: httpx2.Request) -> JsonObject:

@@ -15,7 +15,8 @@ from raftalloc.integrations.llm.estimate import (
     OUTPUT_LIMITS,
     UPLOAD_BYTES,
 )
-from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, as_object, parse_object
+from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, parse_object
+from raftalloc.integrations.llm.stream_usage import ask_for_usage
 from raftalloc.integrations.proxy.upstreams import Purpose, Route
 
 if TYPE_CHECKING:
@@ -96,17 +97,7 @@ def _inspect_model_call(route: Route, content: bytes, meter: Meter) -> Body:
     for name, value in body.items():
         if name.casefold() in _METERED_FIELDS:
             body[name] = _check_field(name, value)
-    with_usage = b""
-    options = as_object(body.get("stream_options"))
-    if (
-        body.get("stream")
-        and path.endswith("/completions")
-        and options.get("include_usage") is not True
-    ):
-        # Reasoning tokens are billed, but never appear in the stream.
-        asking = body | {"stream_options": options | {"include_usage": True}}
-        text = json.dumps(asking, ensure_ascii=False, separators=(",", ":"))
-        with_usage = text.encode(errors="backslashreplace")
+    with_usage = ask_for_usage(path, body)
     # Azure runs the deployment in the path, whichever model the body names.
     if deployed := endpoints.model_in_path(path):
         body["model"] = deployed

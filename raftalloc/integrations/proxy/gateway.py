@@ -14,16 +14,18 @@ from aiohttp.http import HttpProcessingError
 
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm.admission import admit_request
+from raftalloc.integrations.llm.call import CountedRequest
 from raftalloc.integrations.llm.meter import Meter
 from raftalloc.integrations.llm.providers import ErrorFormat, find_provider
 from raftalloc.integrations.llm.recent import Recent
+from raftalloc.integrations.llm.refusals import unpriced_api
 from raftalloc.integrations.proxy import bodies
 from raftalloc.integrations.proxy.calls import Capacity, OpenCall
 from raftalloc.integrations.proxy.compression import GzipDecoder, choose_decoder
 from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.filters import mask
 from raftalloc.integrations.proxy.headers import Headers, find_credential, to_upstream
-from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, CountedRequest, Relay, open_session
+from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay, open_session
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, find_route
 
 if TYPE_CHECKING:
@@ -193,7 +195,7 @@ class Gateway:
 
     async def _admit(self, request: _Request, plan: Plan | None) -> Exchange:
         if request.route.purpose is Purpose.FREE:
-            return CountedRequest(None)
+            return CountedRequest(None, NETWORK_ERRORS)
         name = request.route.upstream.name
         account = request.account
         headers = request.http.headers
@@ -205,15 +207,11 @@ class Gateway:
         try:
             if plan:
                 return await self._meters[name].admit(plan, limiter, timeout, account.principal)
-            return CountedRequest(await admit_request(limiter, timeout))
+            return CountedRequest(await admit_request(limiter, timeout), NETWORK_ERRORS)
         except Rejected as error:
             if error.code != "UNPRICED_MODEL" or request.route.upstream.is_llm:
                 raise
-            # The cluster asks for token prices, with which this API would cost nothing.
-            remedy = f"run `raftalloc price set {name}:requests=PRICE`, per million requests"
-            raise Rejected(
-                error.code, f"{name} has no price for the cost budget", remedy=remedy
-            ) from None
+            raise unpriced_api(name) from None
         finally:
             self.waiting.release(account.principal)
 

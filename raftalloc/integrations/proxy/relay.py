@@ -9,20 +9,19 @@ import aiohttp
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftalloc import CallOutcome, TokenUsage
 from raftalloc.integrations.llm.body import READ_AHEAD_BYTES
 from raftalloc.integrations.llm.call import Exchange, NetworkErrors
-from raftalloc.integrations.llm.outcomes import Feedback, classify, rejects_key
+from raftalloc.integrations.llm.outcomes import rejects_key
 from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.refusals import NO_RETRY
+from raftalloc.integrations.llm.stream_usage import UsageFilter, rejects_usage_option
 from raftalloc.integrations.proxy.errors import ProxyError
-from raftalloc.integrations.proxy.filters import SecretFilter, UsageFilter
+from raftalloc.integrations.proxy.filters import SecretFilter
 from raftalloc.integrations.proxy.headers import Headers, to_caller
 
 if TYPE_CHECKING:
     from aiohttp.abc import AbstractStreamWriter
 
-    from raftalloc import Permit
     from raftalloc.integrations.proxy.calls import OpenCall
     from raftalloc.integrations.proxy.upstreams import Route
 
@@ -69,36 +68,6 @@ class _SlicedBody(aiohttp.Payload):
             await writer.write(self._value[start : start + _SLICE_BYTES])
 
 
-class CountedRequest(Exchange):
-    """A call that costs one request, or without a permit nothing. Its body is not interpreted."""
-
-    def __init__(self, permit: Permit | None) -> None:
-        super().__init__()
-        self._permit = permit
-
-    def on_chunk(self, chunk: bytes) -> None:
-        if not chunk:
-            self.end()
-
-    def _report(self, error: BaseException | None) -> None:
-        if self._permit is None:
-            return
-        if isinstance(error, NETWORK_ERRORS.failures):
-            feedback = Feedback(CallOutcome.FAILURE, type(error).__name__)
-        elif self._status:
-            feedback = classify(self._status, {}, self._headers)
-        else:
-            feedback = Feedback(CallOutcome.UNKNOWN)
-        is_free = self._status >= 500 or isinstance(error, NETWORK_ERRORS.not_sent)
-        self._permit.settle(
-            outcome=feedback.outcome,
-            retry_after=feedback.retry_after,
-            reason=feedback.reason,
-            scope=feedback.scope,
-            usage=TokenUsage() if is_free else None,
-        )
-
-
 class Relay:
     """One attempt at an upstream. Call `send`, then `respond`, and in any case `close`."""
 
@@ -118,8 +87,7 @@ class Relay:
     @property
     def rejects_usage_option(self) -> bool:
         """Whether the provider does not know the option that the proxy added."""
-        is_invalid = self._usage is not None and self._response.status in (400, 422)
-        return is_invalid and (b"stream_options" in self._ahead or b"include_usage" in self._ahead)
+        return self._usage is not None and rejects_usage_option(self._response.status, self._ahead)
 
     async def send(
         self, session: aiohttp.ClientSession, method: str, headers: Headers, content: bytes

@@ -67,7 +67,8 @@ def test_the_report_and_the_budget_equal_the_providers_bill(team, provider):
 
     # Without usage, the cost is marked. The estimate adds four tokens for the message's framing.
     provider.text = words(2000)
-    list(create(gpt, messages=user(words(10)), max_tokens=16_000, stream=True))
+    signed = {"stream": True, "extra_headers": {"x-signature": "0"}}
+    list(create(gpt, messages=user(words(10)), max_tokens=16_000, **signed))
     expect_cost(team, exact, estimated=float(provider.bill() - exact) + 4 * 3e-6)
 
 

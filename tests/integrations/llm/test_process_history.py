@@ -17,7 +17,7 @@ RESPONSE = {
     "id": "resp_1",
     "object": "response",
     "status": "completed",
-    "usage": {"input_tokens": 500, "output_tokens": 10},
+    "usage": {"input_tokens": 500, "output_tokens": 20_000},
 }
 
 
@@ -36,9 +36,8 @@ def held_by_new_client(credentials_id=1, options=None, quota="acme", **body):
 
 
 def test_estimates_are_shared_by_principal_quota_and_model():
-    for _ in range(4):
-        held_by_new_client()
-    assert held_by_new_client().output == CAUTIOUS_OUTPUT_TOKENS // 2
+    held_by_new_client()
+    assert held_by_new_client().output == 40_000
     assert held_by_new_client(model="b").output == CAUTIOUS_OUTPUT_TOKENS
     assert held_by_new_client(credentials_id=2).output == CAUTIOUS_OUTPUT_TOKENS
     assert held_by_new_client(quota="bolt").output == CAUTIOUS_OUTPUT_TOKENS
@@ -57,13 +56,15 @@ def test_agents_share_estimates_if_the_cluster_charges_them_to_one_quota(team):
 
 def test_stored_response_is_known_only_to_its_principal():
     held_by_new_client()
-    assert held_by_new_client(previous_response_id="resp_1").input < 2_000
+    assert held_by_new_client(previous_response_id="resp_1").input < 22_000
     assert held_by_new_client(credentials_id=2, previous_response_id="resp_1").input > 200_000
 
 
 def test_stored_response_is_known_to_every_quota_of_its_principal():
     held_by_new_client(quota="triage")
-    assert 510 < held_by_new_client(quota="support", previous_response_id="resp_1").input < 2_000
+    assert (
+        20_500 < held_by_new_client(quota="support", previous_response_id="resp_1").input < 22_000
+    )
     assert held_by_new_client(quota="sales").input < 100
 
 

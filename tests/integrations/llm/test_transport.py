@@ -97,8 +97,8 @@ def test_openai_endpoints_settle_and_reuse_the_connection(drive, limiter, provid
         assert not any(chunk.usage for chunk in await read_stream(client))
 
     drive(openai, scenario)
-    costs = [(2, 5), (2, 5), (2, 0), (3, 5), (ESTIMATE.input, 8)]
-    assert settled(limiter, ["estimated"]) == [(False,)] * 4 + [(True,)]
+    costs = [(2, 5), (2, 5), (2, 0), (3, 5), (3, 5)]
+    assert settled(limiter, ["estimated"]) == [(False,)] * 5
     assert settled(limiter) == [(*cost, CallOutcome.SUCCESS) for cost in costs]
 
 
@@ -203,7 +203,9 @@ def test_an_abandoned_stream_is_settled_and_stays_readable(
     sdk, drive, limiter, provider, monkeypatch
 ):
     async def scenario(client):
-        stream = await generate(client, stream=True)
+        stream = await generate(
+            client, stream=True, extra_body={"stream_options": {"include_usage": True}}
+        )
         await first(stream)
         await until(lambda: settled(limiter))
         provider.resume.set()

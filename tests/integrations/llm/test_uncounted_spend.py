@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 
 RESEARCH_USAGE = {"input_tokens": 100_000, "output_tokens": 30_000}
 RESEARCH_COST = 2.2
+HOLD = 3e-6 + 32_768 * 15e-6
 GENERATED = {
     "candidates": [{"content": {"parts": [{"text": "Hello"}]}, "finishReason": "STOP"}],
     "usageMetadata": {"promptTokenCount": 4000, "candidatesTokenCount": 900},
@@ -52,7 +53,7 @@ def start_research(client):
     return client.responses.create(model="o3-deep-research", input="Why?", background=True).id
 
 
-def test_jobs_that_are_collected_in_turn_stop_within_one_job_of_the_budget(team, provider, caplog):
+def test_jobs_that_are_collected_in_turn_stop_within_one_job_of_the_budget(team, provider):
     use_list_prices(team, "openai")
     serve_research(provider)
     client = team.client(openai)
@@ -61,8 +62,6 @@ def test_jobs_that_are_collected_in_turn_stop_within_one_job_of_the_budget(team,
     with pytest.raises(openai.BadRequestError, match="BUDGET_EXCEEDED"):
         start_research(client)
     expect_cost(team, 2 * RESEARCH_COST)
-    (warning,) = warnings(caplog)
-    assert "until this process retrieves" in warning
 
 
 def test_jobs_that_start_together_are_billed_once_and_teach_the_next_estimate(team, provider):
@@ -72,7 +71,32 @@ def test_jobs_that_start_together_are_billed_once_and_teach_the_next_estimate(te
     for job_id in [start_research(client) for _ in range(5)] * 2:
         client.responses.retrieve(job_id)
     start_research(client)
-    expect_cost(team, 5 * RESEARCH_COST, estimated=RESEARCH_COST)
+    # The last job holds the input of the others, and twice their output.
+    expect_cost(team, 5 * RESEARCH_COST, estimated=RESEARCH_COST + 30_000 * 40e-6)
+
+
+def test_jobs_count_at_their_hold_until_they_are_retrieved(team, provider):
+    team.set_quota(budgets={"cost": "1.2/30d"})
+    client = team.client(openai)
+    job = {"model": "mock", "input": "Why?", "background": True}
+    ids = [client.responses.create(**job).id for _ in range(3)]
+    with pytest.raises(openai.BadRequestError, match="BUDGET_EXCEEDED"):
+        client.responses.create(**job)
+    expect_cost(team, 0, estimated=3 * HOLD)
+    for job_id in ids:
+        client.responses.retrieve(job_id)
+    expect_cost(team, provider.bill())
+
+
+def test_job_that_is_cancelled_without_usage_gives_up_its_hold(team, provider):
+    client = team.client(openai)
+    job = client.responses.create(model="mock", input="Why?", background=True)
+    provider.retrieve = lambda _: json_reply({"id": job.id, "status": "in_progress"})
+    client.responses.retrieve(job.id)
+    expect_cost(team, 0, estimated=HOLD)
+    provider.script = lambda: json_reply({"id": job.id, "status": "cancelled"})
+    client.responses.cancel(job.id, extra_body={"id": job.id})
+    expect_cost(team, 0, estimated=3e-6 + 1_024 * 15e-6)
 
 
 def test_background_jobs_do_not_raise_the_estimate_of_other_calls(team, provider):

@@ -21,11 +21,12 @@ from raftalloc.errors import (
 )
 from raftalloc.integrations.llm.call import NetworkErrors
 from raftalloc.integrations.llm.meter import Meter
+from raftalloc.integrations.llm.stream_usage import UsageFilter
 from raftalloc.integrations.proxy import accounts, bodies
 from raftalloc.integrations.proxy.calls import Capacity
 from raftalloc.integrations.proxy.compression import GzipDecoder
 from raftalloc.integrations.proxy.errors import ProxyError, to_response
-from raftalloc.integrations.proxy.filters import SecretFilter, UsageFilter
+from raftalloc.integrations.proxy.filters import SecretFilter
 from raftalloc.integrations.proxy.options import parse_upstreams
 from raftalloc.integrations.proxy.upstreams import Purpose, find_route
 

@@ -1,0 +1,73 @@
+"""Ask a chat stream for its usage without the caller noticing, for the SDK wrapper and the proxy.
+
+Reasoning tokens are billed, but never appear in the stream.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.integrations.llm.payload import JsonObject, as_object, parse_object
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+INVALID_STATUSES: Final = (400, 422)
+
+_LINE_BYTES_MAX: Final = 64 << 10
+_USAGE: Final = re.compile(rb'"usage"\s*:\s*\{')
+_SIGNATURE: Final = re.compile(
+    r"signature|\bsig(n|ned)?\b|hmac|hawk|digest|checksum|md5|sha-?\d", re.IGNORECASE
+)
+
+
+def takes_usage_option(path: str) -> bool:
+    return path.endswith("/completions")
+
+
+def ask_for_usage(path: str, body: JsonObject) -> bytes:
+    """Return a version of a request that asks for usage, or nothing if it needs none."""
+    options = as_object(body.get("stream_options"))
+    is_chat_stream = body.get("stream") and takes_usage_option(path)
+    if not is_chat_stream or options.get("include_usage") is True:
+        return b""
+    asking = body | {"stream_options": options | {"include_usage": True}}
+    text = json.dumps(asking, ensure_ascii=False, separators=(",", ":"))
+    return text.encode(errors="backslashreplace")
+
+
+def is_signed(headers: Mapping[str, str]) -> bool:
+    """Check for a signature or a checksum, which a change to the body would break."""
+    scheme, has_scheme, _ = headers.get("authorization", "").partition(" ")
+    names = [*headers, scheme] if has_scheme else headers
+    return any(map(_SIGNATURE.search, names))
+
+
+def rejects_usage_option(status: int, content: bytes) -> bool:
+    """Check whether a response says that the provider does not know the option."""
+    names_option = b"stream_options" in content or b"include_usage" in content
+    return status in INVALID_STATUSES and names_option
+
+
+class UsageFilter:
+    """Removes a usage event that the caller did not request, and on which `choices[0]` would fail."""
+
+    def __init__(self) -> None:
+        self._held = b""
+        self._follows_usage = False
+
+    def feed(self, chunk: bytes, *, is_last: bool) -> bytes:
+        lines = (self._held + chunk).splitlines(keepends=True)
+        self._held = b""
+        if lines and not (is_last or lines[-1].endswith(b"\n") or len(lines[-1]) > _LINE_BYTES_MAX):
+            self._held = lines.pop()
+        return b"".join([line for line in lines if self._keeps(line)])
+
+    def _keeps(self, line: bytes) -> bool:
+        if self._follows_usage and line.isspace():
+            return False
+        event = parse_object(line[5:]) if line.startswith(b"data:") and _USAGE.search(line) else {}
+        self._follows_usage = "usage" in event and not (event.get("choices") or event.get("error"))
+        return not self._follows_usage
