@@ -81,6 +81,7 @@ PUBLIC = [
     "Unavailable",
     "UtilizationMetrics",
     "__version__",
+    "current_allocation",
 ]
 
 

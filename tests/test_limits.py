@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.client.client import Client
-from raftalloc.client.stubs.quotas import merge_quota
+from raftalloc.client.stubs.quotas import edit_quota
 from raftalloc.config import load_config
 from raftalloc.core.model.quotas.quota_spec import QuotaSpec
 from raftalloc.core.query import views
@@ -168,7 +168,7 @@ def test_configuration_sets_quotas_only_on_the_first_start(tmp_path, run):
             await running.wait_until_leader()
             async with Client(transport=LocalTransport(running.dispatcher)) as client:
                 if change:
-                    await merge_quota(client.quotas, "auditor", {"limits": {"cpu": 5}})
+                    await edit_quota(client.quotas, "auditor", {"limits": {"cpu": 5}})
                 known = await client.quotas.list_quotas()
                 limits = {quota.agent_type: list(quota.kinds) for quota in known.quotas}
                 return {name: kinds[0].limit for name, kinds in limits.items() if kinds}

@@ -100,13 +100,11 @@ def test_report_of_a_follower_is_logged_once_despite_lost_messages(run, monkeypa
     run(scenario())
 
 
-def test_calls_wait_for_rules_2_and_for_a_quorum(run):
+def test_calls_wait_for_a_quorum(run):
     async def scenario():
         pair = Pair()
-        pair.engine.rules_version = 1
-        for step in range(50):
-            if step == 25:
-                pair.engine.rules_version, pair.has_quorum = 2, False
+        pair.has_quorum = False
+        for _ in range(50):
             pair.leader.add("p", denial())
             await asyncio.sleep(0.001)
         assert pair.logged == []

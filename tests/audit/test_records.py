@@ -104,7 +104,7 @@ def test_creation_differs_from_a_previous_value_that_rules_1_did_not_record(run)
         async with open_log(rules=1) as log:
             log.add(QUOTA)
             (warning,) = (await log.trail.read(RecordFilter(), None, 10)).warnings
-            assert "raise-rules 2" in warning
+            assert warning.endswith("are not recorded under rules version 1")
             log.add(c.SwitchRules(2), by="root")
             log.add(replace(QUOTA, limits=CPU_8), replace(QUOTA, name="new"))
             (warning,) = (await log.trail.read(RecordFilter(), None, 10)).warnings

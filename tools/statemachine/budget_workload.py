@@ -19,6 +19,7 @@ from tools.statemachine.replicas import Replicas
 COMMANDS = 250
 _MINUTE_MS = 60_000
 _HOUR_MS = 60 * _MINUTE_MS
+_WINDOW_MS = 12 * _HOUR_MS
 _PRICES = {"cheap1": 1, "cheap2": 1, "dear": 3}
 _SUBTREES = {"org": ("a", "b"), "a": ("a",), "b": ("b",)}
 _WORKFLOWS = ("w", "x")
@@ -36,6 +37,7 @@ class BudgetWorkload:
         self._ledger = BudgetLedger(_PRICES)
         self._grants: dict[int, events.Granted] = {}
         self._specs = {name: self._spec() for name in _SUBTREES}
+        self._resized_ids: set[int] = set()
         self._now_ms = 1
 
     def run(self) -> None:
@@ -68,7 +70,7 @@ class BudgetWorkload:
     def _budget(self, kind: str) -> Budget:
         core_hours = self._rng.choice((20, 60, 150))
         amount = core_hours * (2 * 10**9 if kind == COST else 1_000 * HOUR_S)
-        period = self._rng.choice(((DAY, 0), (DAY, 0), (ROLLING, 12 * _HOUR_MS)))
+        period = self._rng.choice(((DAY, 0), (DAY, 0), (ROLLING, _WINDOW_MS)))
         return Budget(kind, amount, *period, PREEMPT_OPEN_ENDED)
 
     def _set_up(self) -> None:
@@ -144,10 +146,29 @@ class BudgetWorkload:
         return [c.Release(*each) for _ in range(self._rng.choice((1, 8))) for each in self._held()]
 
     def _extend(self) -> list[c.Command]:
-        return [c.Renew(*each, self._duration_ms()) for each in self._held()]
+        held = [each for each in self._held() if each[0] not in self._resized_ids]
+        return [c.Renew(*each, self._duration_ms()) for each in held]
 
     def _resize(self) -> list[c.Command]:
-        return [c.Resize(*each, self._cores()) for each in self._held()]
+        """A rolling budget takes an allocation that outlasts its window to have always had its size."""
+        held = self._held()
+        if self._has_rolling_budget():
+            held = [each for each in held if self._run_time_ms(each[0]) <= _WINDOW_MS]
+            self._resized_ids.update(each[0] for each in held)
+        return [c.Resize(*each, self._cores()) for each in held]
+
+    def _has_rolling_budget(self) -> bool:
+        specs = self._specs.values()
+        return any(
+            each.period == ROLLING
+            for spec in specs
+            for each in spec.budgets + spec.workflow_budgets
+        )
+
+    def _run_time_ms(self, allocation_id: int) -> int:
+        allocations = self._state.allocations
+        row = allocations.row(allocation_id)
+        return allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
 
     def _migrate(self) -> list[c.Command]:
         return [c.Migrate(each[0], grace_ms=_MINUTE_MS) for each in self._held()]

@@ -57,7 +57,7 @@ def is_set(record: Any, path: str) -> bool:
     return is_set(value, rest) if rest else value != record.__dataclass_fields__[name].default
 
 
-def billed_dimensions(command: Command) -> set[str]:
+def billed_dimensions(command: Command) -> list[str]:
     """Return the dimensions that a command's bills name."""
     if isinstance(command, throttle.DrawRate):
         reading = command.billing
@@ -67,5 +67,5 @@ def billed_dimensions(command: Command) -> set[str]:
     elif isinstance(command, throttle.AcquirePermit | throttle.SettlePermit):
         counts = command.usage
     else:
-        return set()
-    return {name for name, _ in counts}
+        return []
+    return [name for name, _ in counts]

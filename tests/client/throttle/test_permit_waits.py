@@ -91,6 +91,7 @@ def test_blocking_call_waits_for_a_slot_that_a_thread_frees(manager, is_per_agen
 
 
 def test_blocking_call_behind_a_held_budget_names_the_loop(manager, caplog):
+    manager.delete_rate_limit("llm")
     manager.set_rate_limit("llm", requests="100/s")
     manager.set_quota("acme", {}, budgets={"tokens": "1000/day"})
 

@@ -74,8 +74,8 @@ def test_burst_raises_the_sum():
     assert code_of(harness.submit(allocate("a", priority=HIGH, disk=1))) == QUOTA_EXCEEDED
 
 
-def test_plain_limit_covers_no_subtype():
-    harness = Harness(NODE, LIMIT, quota("b", disk=1))
+def test_plain_limit_covers_no_subtype_under_rules_11():
+    harness = Harness(NODE, LIMIT, quota("b", disk=1), rules=11)
     assert harness.submit(allocate("b", **disks(hdd=99))).status == GRANTED
 
 

@@ -44,6 +44,7 @@ from raftalloc.core.model.quotas.periods import ROLLING
 from raftalloc.core.model.quotas.quota_spec import (
     PREEMPT,
     Budget,
+    EarlierSpending,
     QuotaBurst,
     QuotaNode,
     QuotaOverrun,
@@ -159,6 +160,7 @@ COMMANDS: tuple[Command, ...] = (
         (QuotaNode("team", "org", (("cpu", 0),), 0, QUOTA_SPEC, 17), QuotaNode("org", "root")), (("old", 3),), True,
         ("org",),
     ),
+    commands.ApplyQuotas(earlier_spending=(EarlierSpending("team", "cost", 4, 60_000, 5, 8, 9_000),)),
     MeasureNode("n1", (("cpu", 700), ("memory", 1000)), 600_000, 5),
     DelegateBudget("00112233", "agent_7", "agent", (("gpu", 3_600_000),), 60_000, "44556677", "team"),
     ReturnBudget(7),
@@ -411,6 +413,7 @@ EVENTS: tuple[Event, ...] = (
     CallsBilled("llm", "h", "alice", held=COSTS[0], accrued=COSTS[1]),
     CallsBilled("llm", "h", "alice", itemized=True, confirmed=True),
     events.SpendingAdjusted("team", "cost", -5, "mistyped price", "w"),
+    events.SpendingAdjusted("team", "cost", 5, "spent before the budget", "", 4, 60_000, 8),
     events.Prioritized(7, commands.CRITICAL, "operator", "a_1", "w"),
     events.Detached(7, 5, "agent_7", "audit", "n1"),
     events.Granted(

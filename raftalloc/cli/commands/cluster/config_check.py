@@ -26,7 +26,7 @@ _ADVICE_SECONDS_MAX: Final = 2.0
 _FULL_STOP: Final = (
     "stop all replicas, and then start this release. With Helm, upgrade with "
     "`--set maintenance=true --set controller.replicas=0` and delete the replicas' pods; "
-    "then undo both settings and delete the pods again (see docs/guides/helm.md)"
+    "then undo both settings and delete the pods again"
 )
 
 

@@ -245,7 +245,8 @@ class Account:
         for waiver in work.counted(self.waivers, 1):
             overlap_ms = min(waiver.until_ms, at_ms) - max(waiver.from_ms, self.as_of_ms)
             waived += waiver.rate * max(0, overlap_ms)
-        return self.spent + self.rate * (at_ms - self.as_of_ms) - waived
+        rounding = self.rounding_at(at_ms) if self.commitments else 0
+        return self.spent + self.rate * (at_ms - self.as_of_ms) + rounding - waived
 
     def _threshold_amount(self, thousandths: int) -> int:
         """Convert a threshold to unit-ms, rounding up."""

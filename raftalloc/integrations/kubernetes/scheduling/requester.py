@@ -8,6 +8,7 @@ the request asks only for quota: the allocation's node is `UNPLACED`, and kube-s
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -282,12 +283,11 @@ class Requester:
                 return
         request = queue_pb2.PrioritizeRequest(request_id=pending.id, priority=priority)
         try:
-            await self._view.client.queue.prioritize(request)
+            with suppress(Rejected):  # The request has just been granted or has ended.
+                await self._view.client.queue.prioritize(request)
         except Forbidden as error:
             message = f"{PRIORITY_LABEL} cannot be applied: {error}"
             self._recorder.record(pods[0].reference, "InvalidLabel", message, warning=True)
-        except Rejected:
-            pass  # The request has just been granted or has ended.
         self._note_label(agent, pods)
 
     async def _is_quota(self, name: str) -> bool:
