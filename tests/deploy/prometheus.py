@@ -49,7 +49,7 @@ def process(command, log):
 
 
 @asynccontextmanager
-async def start_prometheus(executable, directory, port, targets, alertmanager_port=None):
+async def start_prometheus(executable, directory, cluster, port, targets, alertmanager_port=None):
     """Run the shipped configuration, with this cluster's addresses and shorter intervals."""
     config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
@@ -61,8 +61,7 @@ async def start_prometheus(executable, directory, port, targets, alertmanager_po
     # The token's path is relative, so the file lies as it does in a clone whose cluster is in `local`.
     path = directory / "deploy/prometheus/prometheus.yml"
     path.parent.mkdir(parents=True)
-    if not (directory / "local").exists():
-        del config["scrape_configs"][0]["authorization"]
+    (directory / "local").symlink_to(cluster.directory)
     path.write_text(yaml.safe_dump(config))
     command = [
         executable,

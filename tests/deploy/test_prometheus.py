@@ -95,11 +95,11 @@ def test_dashboards_and_alerts_work_on_a_real_cluster(tmp_path, program, free_po
     executable = program("prometheus")
 
     async def scenario():
-        async with LocalCluster.create(tmp_path / "local", any_ports=True) as cluster:
+        async with LocalCluster.create(tmp_path / "cluster", any_ports=True) as cluster:
             cluster.start()
             targets = [str(replica.http) for replica in cluster.config.replicas]
             async with start_prometheus(
-                executable, tmp_path, *free_ports(1), targets
+                executable, tmp_path, cluster, *free_ports(1), targets
             ) as prometheus:
                 await cluster.wait_leader(seconds=STALLED_S)
                 async with ResourceManager(

@@ -141,7 +141,7 @@ def required_rules(command: Command) -> int:
         _COMMAND_VERSIONS[type(command)],
         RULES_2 if _has_rules_2_value(command) else RULES_1,
         RULES_3 if _has_billed_value(command) else RULES_1,
-        RULES_4 if unreleased.billed_dimensions(command) & {*COSTED, COST_NANOS} else RULES_1,
+        RULES_4 if {*unreleased.billed_dimensions(command)} & {*COSTED, COST_NANOS} else RULES_1,
         RULES_12 if unreleased.required_rules(command) > PREVIOUS_RULES else RULES_1,
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,

@@ -74,7 +74,12 @@ def test_a_team_and_the_operators_are_notified(
         async with (
             start_receiver(port, team) as received,
             start_prometheus(
-                program("prometheus"), tmp_path, prometheus_port, targets, alertmanager_port
+                program("prometheus"),
+                tmp_path,
+                cluster,
+                prometheus_port,
+                targets,
+                alertmanager_port,
             ) as prometheus,
         ):
 
