@@ -44,6 +44,8 @@ def test_first_release_has_the_previous_rules_while_held_and_then_the_newest(
     with deployment.running():
         for command in NEW_FEATURES:
             cli(command)
+        for command in ("price set cpu=1", "price set cpu=2", "limit set openai concurrency=3"):
+            cli(command)
         assert f"stays on rules version {PREVIOUS_RULES} until n1" in cli("status")
         assert f"{HOLD}=hold" in cli(f"admin raise-rules {RULES_VERSION}", exit_code=1)
     monkeypatch.delenv(HOLD)

@@ -1460,6 +1460,7 @@ class TokenRate(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    IS_DATE_IMPLIED_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """The provider, as named in its rate limit."""
     dimension: _builtins.str
@@ -1478,6 +1479,8 @@ class TokenRate(_message.Message):
     """For an imported price, its `PROVIDER` or `PROVIDER:MODEL` in genai-prices. If all of a model's
     prices have one, a call's own cost replaces them.
     """
+    is_date_implied: _builtins.bool
+    """In `SetPrices`, marks a change that was made without a date. See `ImpliedDates`."""
     def __init__(
         self,
         *,
@@ -1487,14 +1490,47 @@ class TokenRate(_message.Message):
         model: _builtins.str = ...,
         effective_ms: _builtins.int = ...,
         source: _builtins.str = ...,
+        is_date_implied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TokenRate: _TypeAlias = TokenRate  # noqa: Y015
+
+@_typing.final
+class ImpliedDates(_message.Message):
+    """The prices that were stored with `is_date_implied`, which a backdated correction replaces. They
+    are reported apart from the list, since older clients do not edit a list with unknown fields.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RATES_FIELD_NUMBER: _builtins.int
+    TOKEN_RATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Positions in `PriceList.rates`."""
+
+    @_builtins.property
+    def token_rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Positions in `PriceList.token_rates`."""
+
+    def __init__(
+        self,
+        *,
+        rates: _abc.Iterable[_builtins.int] | None = ...,
+        token_rates: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rates", b"rates", "token_rates", b"token_rates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImpliedDates: _TypeAlias = ImpliedDates  # noqa: Y015
 
 @_typing.final
 class GetPricesRequest(_message.Message):
@@ -1518,6 +1554,7 @@ class GetPricesResponse(_message.Message):
     PRICES_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    IMPLIED_DATES_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
@@ -1527,17 +1564,22 @@ class GetPricesResponse(_message.Message):
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def prices(self) -> Global___PriceList: ...
+    @_builtins.property
+    def implied_dates(self) -> Global___ImpliedDates:
+        """Servers up to 0.11.0 omit it, and refuse `is_date_implied`."""
+
     def __init__(
         self,
         *,
         prices: Global___PriceList | None = ...,
         index: _builtins.int = ...,
         digest: _builtins.str = ...,
+        implied_dates: Global___ImpliedDates | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["prices", b"prices"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["implied_dates", b"implied_dates", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "index", b"index", "prices", b"prices", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "implied_dates", b"implied_dates", "index", b"index", "prices", b"prices", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

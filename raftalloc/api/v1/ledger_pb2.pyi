@@ -82,6 +82,7 @@ class Rate(_message.Message):
     MICROS_PER_HOUR_FIELD_NUMBER: _builtins.int
     PICOS_PER_HOUR_FIELD_NUMBER: _builtins.int
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
+    IS_DATE_IMPLIED_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     node_class: _builtins.str
     """The `class` attribute of the nodes that the rate applies to. If empty, it applies to every
@@ -94,6 +95,8 @@ class Rate(_message.Message):
     """The remainder of the price in millionths of a millionth, from 0 to 999,999."""
     effective_ms: _builtins.int
     """In a price list, the time from which the price applies, or 0 for all time."""
+    is_date_implied: _builtins.bool
+    """In `SetPrices`, marks a change that was made without a date. See `ImpliedDates`."""
     def __init__(
         self,
         *,
@@ -102,10 +105,11 @@ class Rate(_message.Message):
         micros_per_hour: _builtins.int = ...,
         picos_per_hour: _builtins.int = ...,
         effective_ms: _builtins.int = ...,
+        is_date_implied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class", "picos_per_hour", b"picos_per_hour"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class", "picos_per_hour", b"picos_per_hour"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

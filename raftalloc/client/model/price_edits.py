@@ -10,7 +10,6 @@ from raftalloc.core.model.accounting import costs
 from raftalloc.core.model.accounting.billing import INPUT, OUTPUT, TOKEN_DIMENSIONS
 from raftalloc.core.model.accounting.pricing import PriceTable, price_class
 from raftalloc.core.model.quotas.periods import TOKENS
-from raftalloc.values.times import SECOND_MS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -23,24 +22,29 @@ def merge_prices(stored: Sequence[Price], given: Sequence[Price], now_ms: int) -
 
     One without a date applies from now if its usage has a price already, and otherwise to all time.
     """
-    change_ms = now_ms if now_ms % SECOND_MS else now_ms + 1  # See `_is_corrected`.
-    merged = {(price_key(each), each.effective_ms): each for each in stored}
+    before = {(price_key(each), each.effective_ms): each for each in stored}
+    merged = dict(before)
     past = [each for each in given if 0 < each.effective_ms <= now_ms]
     for price in past:
-        if (price_key(price), price.effective_ms) not in merged and not _is_imported(price):
+        if _is_correction(price, before.get((price_key(price), price.effective_ms))):
             merged = {
                 key: old for key, old in merged.items() if not _is_corrected(old, price, now_ms)
             }
     histories = set(map(price_key, past))  # In a file, such a name's undated price is its first.
-    current = prices_in_force(stored, change_ms)
-    table = _build_table(stored, change_ms)
+    current = prices_in_force(stored, now_ms)
+    table = _build_table(stored, now_ms)
     for price in given:
         key = price_key(price)
         if price.effective_ms or key in histories:
-            merged[key, price.effective_ms] = price
+            old = before.get((key, price.effective_ms))
+            is_implied = old is not None and old.is_date_implied
+            merged[key, price.effective_ms] = _with_date(
+                price, price.effective_ms, is_implied=is_implied
+            )
         elif not _is_repeated(price, current):
-            effective_ms = change_ms if _is_priced(price, current, table) else 0
-            merged[key, effective_ms] = _with_date(price, effective_ms)
+            is_change = _is_priced(price, current, table)
+            effective_ms = now_ms if is_change else 0
+            merged[key, effective_ms] = _with_date(price, effective_ms, is_implied=is_change)
     return _make_room(list(merged.values()), now_ms)
 
 
@@ -66,23 +70,29 @@ def _is_repeated(price: Price, current: dict[Key, Price]) -> bool:
     old = current.get(price_key(price))
     if old is None or any(key in current for key in _replaced_parts(price)):
         return False
-    if isinstance(old, TokenRate) or isinstance(price, TokenRate):
-        return _with_date(old, 0) == price
-    # A node class can be spelled in either case.
-    return (old.micros_per_hour, old.picos_per_hour) == (
-        price.micros_per_hour,
-        price.picos_per_hour,
+    return _value(old) == _value(price)
+
+
+def _value(price: Price) -> tuple[int, int | str]:
+    if isinstance(price, TokenRate):
+        return price.micros_per_million, price.source
+    return price.micros_per_hour, price.picos_per_hour
+
+
+def _is_correction(price: Price, same_date: Price | None) -> bool:
+    """Check whether a backdated price does more than repeat an entry or amend one undated change."""
+    if _is_imported(price):
+        return False
+    return same_date is None or not (
+        same_date.is_date_implied or _value(same_date) == _value(price)
     )
 
 
 def _is_corrected(old: Price, correction: Price, now_ms: int) -> bool:
-    """Check whether a backdated price reaches over a change that was made without a date.
-
-    Such a change never falls on a whole second. One that was given a date is history, and stays.
-    """
+    """Check whether a backdated price reaches over a change that was made without a date."""
     return (
         correction.effective_ms < old.effective_ms <= now_ms
-        and old.effective_ms % SECOND_MS != 0
+        and old.is_date_implied
         and price_key(old) == price_key(correction)
     )
 
@@ -136,7 +146,9 @@ def _make_room(prices: list[Price], now_ms: int) -> list[Price]:
         oldest, following = dates[:2]
         superseded = {price_key(each) for each in prices if oldest < each.effective_ms <= following}
         prices = [
-            _with_date(each, following) if each.effective_ms == oldest else each
+            _with_date(each, following, is_implied=each.is_date_implied)
+            if each.effective_ms == oldest
+            else each
             for each in prices
             if each.effective_ms != oldest or price_key(each) not in superseded
         ]
@@ -153,7 +165,8 @@ def _is_imported(price: Price) -> bool:
     return isinstance(price, TokenRate) and bool(price.source)
 
 
-def _with_date(price: Price, effective_ms: int) -> Price:
+def _with_date(price: Price, effective_ms: int, *, is_implied: bool) -> Price:
     dated = type(price).FromString(price.SerializeToString())
     dated.effective_ms = effective_ms
+    dated.is_date_implied = is_implied
     return dated

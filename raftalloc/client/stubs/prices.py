@@ -68,8 +68,12 @@ async def rewrite_prices(
         stored = await service.get_prices()
         require_known_settings("prices", stored.prices)
         request = analytics_pb2.SetPricesRequest(
-            prices=rewrite(stored.prices), digest=stored.digest
+            prices=rewrite(_mark_implied_dates(stored)), digest=stored.digest
         )
+        if not stored.HasField("implied_dates"):  # An older server would refuse the marks.
+            written: list[Price] = [*request.prices.rates, *request.prices.token_rates]
+            for price in written:
+                price.is_date_implied = False
         try:
             await service.set_prices(request)
         except RaftallocError as error:
@@ -79,3 +83,11 @@ async def rewrite_prices(
                 raise
         else:
             return request.prices
+
+
+def _mark_implied_dates(stored: analytics_pb2.GetPricesResponse) -> analytics_pb2.PriceList:
+    for position in stored.implied_dates.rates:
+        stored.prices.rates[position].is_date_implied = True
+    for position in stored.implied_dates.token_rates:
+        stored.prices.token_rates[position].is_date_implied = True
+    return stored.prices

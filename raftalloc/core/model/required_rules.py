@@ -7,9 +7,11 @@ release's schema, and fails on an omission.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.billing import UNMETERED_REQUESTS
+from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_12
@@ -25,6 +27,7 @@ ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
     throttle.AcquirePermit: ("caller.is_type_explicit",),
     throttle.SettlePermit: ("caller.is_type_explicit",),
     ApplyQuotas: ("earlier_spending",),
+    SetPrices: ("prices.is_date_implied", "token_prices.is_date_implied"),
 }
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 
@@ -38,6 +41,19 @@ def required_rules(command: Command) -> int:
         or _preempts_open_ended(command)
     )
     return RULES_12 if is_new else PREVIOUS_RULES
+
+
+def to_previous_rules(command: Command) -> Command:
+    """Drop the new fields that clients set unasked, so that edits work while the rules are held."""
+    if isinstance(command, SetPrices):
+        return replace(
+            command,
+            prices=tuple(replace(each, is_date_implied=False) for each in command.prices),
+            token_prices=tuple(
+                replace(each, is_date_implied=False) for each in command.token_prices
+            ),
+        )
+    return command
 
 
 def _preempts_open_ended(command: Command) -> bool:

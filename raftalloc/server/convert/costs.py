@@ -102,7 +102,8 @@ def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
         f"{field}.picos_per_hour", rate.picos_per_hour, 0, PICOS_PER_MICRO - 1
     )
     effective_ms = validation.time_ms(f"{field}.effective_ms", rate.effective_ms)
-    return Price(rate.kind, rate.node_class, micros * PICOS_PER_MICRO + picos, effective_ms)
+    picos += micros * PICOS_PER_MICRO
+    return Price(rate.kind, rate.node_class, picos, effective_ms, rate.is_date_implied)
 
 
 def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
@@ -117,7 +118,8 @@ def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
     if dimension == LIST and (model or micros or not source):
         problem = f"is {LIST}, which needs a source, and takes no model or price"
         raise InvalidRequest(f"{field}.dimension", problem, "use `raftalloc price import`")
-    return TokenPrice(provider, dimension, micros * PICOS_PER_MICRO, model, effective_ms, source)
+    picos = micros * PICOS_PER_MICRO
+    return TokenPrice(provider, dimension, picos, model, effective_ms, source, rate.is_date_implied)
 
 
 def _check_unique(field: str, keys: Sequence[tuple[int, tuple[str, ...]]]) -> None:
@@ -152,6 +154,13 @@ def prices_to_proto(stored: PricesSet) -> analytics_pb2.PriceList:
             source=token_price.source,
         )
     return prices
+
+
+def implied_dates_to_proto(stored: PricesSet) -> analytics_pb2.ImpliedDates:
+    return analytics_pb2.ImpliedDates(
+        rates=[at for at, each in enumerate(stored.prices) if each.is_date_implied],
+        token_rates=[at for at, each in enumerate(stored.token_prices) if each.is_date_implied],
+    )
 
 
 def parse_report_use(request: analytics_pb2.ReportUseRequest) -> ReportUse:

@@ -129,7 +129,10 @@ class AnalyticsServicer:
         prices = costs.prices_to_proto(self._engine.state.prices)
         digest = digest_prices(self._engine.state.prices)
         return analytics_pb2.GetPricesResponse(
-            prices=prices, index=self._engine.index, digest=digest
+            prices=prices,
+            index=self._engine.index,
+            digest=digest,
+            implied_dates=costs.implied_dates_to_proto(self._engine.state.prices),
         )
 
     async def _analyze(

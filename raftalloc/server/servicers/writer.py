@@ -20,7 +20,7 @@ from raftalloc.core.model.commands import (
     Tick,
 )
 from raftalloc.core.model.records import REJECTED
-from raftalloc.core.model.required_rules import RULES_REMEDY, required_rules
+from raftalloc.core.model.required_rules import RULES_REMEDY, required_rules, to_previous_rules
 from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.core.model.throttling.throttle import SetRateLimit
 from raftalloc.core.query.allocation_columns import Grants
@@ -115,6 +115,8 @@ class Writer:
             )
         elif isinstance(command, DelegateBudget):
             check_delegation(self._engine.state, call.authority, command)
+        if self._engine.state.rules_version < RULES_VERSION:
+            command = to_previous_rules(command)
         outcome = await self.execute(command, request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)

@@ -45,19 +45,34 @@ def table_at(stored, at_ms):
 )
 def test_only_a_first_price_applies_to_the_past(stored, given, is_change):
     merged = merge_prices(prices(stored), prices(given), NOW_MS)
-    assert merged == prices(stored) + prices(given, NOW_MS if is_change else 0)
+    added = prices(given, NOW_MS if is_change else 0)
+    for price in added:
+        price.is_date_implied = is_change
+    assert merged == prices(stored) + added
     assert merge_prices(merged, prices(given), NOW_MS + WEEK_MS) == merged
 
 
 def test_a_past_date_corrects_an_undated_change_and_keeps_the_dated_ones():
     dated = [
         *prices({"gpu": 2}),
-        *prices({"gpu": 3}, 2999 * WEEK_MS),
+        *prices({"gpu": 3}, 2999 * WEEK_MS + 123),
         *prices({"gpu": 4}, 3001 * WEEK_MS),
     ]
     mistyped = merge_prices(dated, prices({"gpu": 55}), NOW_MS)
     correction = prices({"gpu": 5.5}, 2998 * WEEK_MS)
     assert merge_prices(mistyped, correction, NOW_MS + 5000) == dated + correction
+
+
+@pytest.mark.parametrize(
+    ("price", "at_ms", "expected"),
+    [(3, WEEK_MS, [3]), (2, WEEK_MS, [2, 20, 30]), (4, NOW_MS, [2, 4, 30])],
+)
+def test_a_correction_at_the_date_of_an_entry(price, at_ms, expected):
+    stored = merge_prices(prices({"cpu": 2}, WEEK_MS), prices({"cpu": 20}), NOW_MS)
+    stored = merge_prices(stored, prices({"cpu": 30}), NOW_MS + 1000)
+    for _ in range(2):
+        stored = merge_prices(stored, prices({"cpu": price}, at_ms), NOW_MS + 2000)
+        assert [each.micros_per_hour / 1e6 for each in stored] == expected
 
 
 def test_repeating_a_file_does_not_bring_back_its_first_price():

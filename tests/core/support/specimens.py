@@ -235,6 +235,10 @@ COMMANDS: tuple[Command, ...] = (
     commands.Prioritize(7, commands.CRITICAL),
     commands.Drain("n1", start_ms=1_800_000_000_000, duration_ms=60_000),
     costs.SetPrices((), (), "USD", digest="00ff"),
+    costs.SetPrices(
+        (costs.Price("gpu", "", 2, 9_000, is_date_implied=True),),
+        (costs.TokenPrice("llm", "tokens", 3, "m", 9_000, is_date_implied=True),), "USD",
+    ),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (

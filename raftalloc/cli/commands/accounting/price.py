@@ -38,6 +38,8 @@ from raftalloc.values.text import quote
 from raftalloc.values.times import to_epoch_ms
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.client.client import Client
 
 Model = Annotated[str, typer.Option(metavar="NAME", help="The model that the API prices are for.")]
@@ -112,8 +114,19 @@ def set_prices(
         )
 
     changed = connection.call(lambda client: rewrite_prices(client.analytics, rewrite))
-    _show(connection, changed, only=added)
+    _show(connection, changed, only=added, replaced=_find_replaced(before, changed))
     _warn_about_currency(before.currency, changed.currency)
+
+
+def _find_replaced(before: analytics_pb2.PriceList, after: analytics_pb2.PriceList) -> list[Price]:
+    """Return the operator's own prices that a change removed from the list."""
+
+    def row(price: Price) -> tuple[object, ...]:
+        return price_key(price), price.effective_ms, _format_amount(price)
+
+    kept = set(map(row, _all_prices(after)))
+    own: list[Price] = [*before.rates, *(each for each in before.token_rates if not each.source)]
+    return [each for each in own if row(each) not in kept]
 
 
 def _warn_about_currency(before: str, after: str) -> None:
@@ -250,6 +263,7 @@ def _show(
     connection: Connection,
     prices: analytics_pb2.PriceList,
     only: list[Price] | None = None,
+    replaced: Sequence[Price] = (),
 ) -> None:
     """Print the list. With `only`, imported prices are left out unless they are of those models."""
     changed = {price_key(each)[:2] for each in only or ()}
@@ -288,6 +302,8 @@ def _show(
             output.print_table(output.table("", titles, cells, ("IMPORTED",)))
         elif not prices.token_rates:
             output.print_line("No prices are set.", note=_EXAMPLE)
+        for price in replaced:
+            output.print_line(f"Replaced {_describe(price)}.")
         if hidden := len(prices.token_rates) - len(token_rates):
             output.print_line(f"`raftalloc price list` also shows {hidden:,} imported prices.")
         if prices.timezone:
@@ -298,6 +314,13 @@ def _show(
 
 def _all_prices(prices: analytics_pb2.PriceList) -> list[Price]:
     return [*prices.rates, *prices.token_rates]
+
+
+def _describe(price: Price) -> str:
+    text = f"{_format_name(price)}={_format_amount(price)}"
+    if isinstance(price, analytics_pb2.TokenRate) and price.model:
+        text += f" for {price.model}"
+    return f"{text} from {_format_date(price)}" if price.effective_ms else text
 
 
 def _format_name(price: Price) -> str:

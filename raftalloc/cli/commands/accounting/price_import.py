@@ -106,7 +106,7 @@ class ImportedPrices:
             others = [each for each in leftovers if each.dimension != TOKENS]
             if totals:
                 return merge_prices(
-                    merge_prices(stored, totals, now_ms), [*new, *others], now_ms + 2
+                    merge_prices(stored, totals, now_ms), [*new, *others], now_ms + 1
                 )
             return merge_prices(stored, [*new, *others], now_ms)
         in_force = _latest([each for each in own if each.effective_ms < self.effective_ms])

@@ -21,13 +21,15 @@ LIST_CURRENCIES: Final = ("USD", "$", "US$")
 class Price:
     """The price of one unit of a kind for an hour, in 10^-12 of the currency unit.
 
-    An empty `node_class` applies to every class without its own price.
+    An empty `node_class` applies to every class without its own price. `is_date_implied` marks
+    a change that was made without a date, which a backdated correction replaces.
     """
 
     kind: str
     node_class: str
     picos: int
     effective_ms: int = 0
+    is_date_implied: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +45,7 @@ class TokenPrice:
     model: str = ""
     effective_ms: int = 0
     source: str = ""
+    is_date_implied: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """`raftalloc price set` leaves past bills as they were."""
 
 import pytest
+import yaml
 
 from raftalloc import TokenUsage
 
@@ -31,3 +32,19 @@ def test_a_changed_price_applies_from_now_and_a_past_date_corrects_it(cli, repli
     assert replica.get_prices() == stored
     cli("price set bill:output_tokens=100 --effective 2020-01-01")
     assert call() == pytest.approx(16)
+
+
+def test_a_correction_replaces_only_undated_changes_and_prints_them(cli, replica, tmp_path):
+    for words in ("gpu=2", "gpu=3 --effective now", "gpu=40"):
+        cli(f"price set {words}")
+    # Older clients refuse to edit a list that has a field which they do not know.
+    assert not any(each.is_date_implied for each in replica.get_prices().rates)
+    setup = yaml.safe_load(cli("export config").stdout)
+    setup["prices"]["rates"]["cpu"] = 1
+    exported = tmp_path / "setup.yaml"
+    exported.write_text(yaml.safe_dump(setup))
+    assert "1 change made" in cli(f"apply --all {exported}").stdout
+    printed = cli("price set gpu=2.5 --effective 2020-01-01").stdout
+    assert printed.count("Replaced") == 1
+    assert "Replaced gpu=40 from 20" in printed
+    assert [each.micros_per_hour / 1e6 for each in replica.get_prices().rates] == [1, 2, 2.5, 3]
