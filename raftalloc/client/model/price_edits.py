@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.analytics_pb2 import TokenRate
@@ -135,30 +137,58 @@ def _build_table(prices: Sequence[Price], at_ms: int) -> PriceTable:
 
 
 def _make_room(prices: list[Price], now_ms: int) -> list[Price]:
-    """Merge the oldest imports while the list is too long, so that regular imports never fill it."""
-    while _is_too_long(prices):
-        own_dates = {0, *(each.effective_ms for each in prices if not _is_imported(each))}
-        dates = sorted(
-            {each.effective_ms for each in prices if each.effective_ms <= now_ms} - own_dates
-        )
-        if len(dates) < 2:
+    """Merge the oldest imports and undated changes, so that regular ones never fill the list."""
+    while _has_too_many_dates(prices) or _has_too_many_token_prices(prices):
+        merged = _merge_old_dates(prices, now_ms)
+        if merged is None:
             break
-        oldest, following = dates[:2]
-        superseded = {price_key(each) for each in prices if oldest < each.effective_ms <= following}
-        prices = [
-            _with_date(each, following, is_implied=each.is_date_implied)
-            if each.effective_ms == oldest
-            else each
-            for each in prices
-            if each.effective_ms != oldest or price_key(each) not in superseded
-        ]
+        prices = merged
     return prices
 
 
-def _is_too_long(prices: Sequence[Price]) -> bool:
-    dates = {each.effective_ms for each in prices} - {0}
-    token_count = sum(isinstance(each, TokenRate) for each in prices)
-    return len(dates) > costs.PRICE_DATES_MAX or token_count > costs.TOKEN_PRICES_MAX
+def _merge_old_dates(prices: list[Price], now_ms: int) -> list[Price] | None:
+    """Merge one old date into the following one, or return None if none can be."""
+    pairs = list(pairwise(_mergeable_dates(prices, now_ms)))
+    by_date = defaultdict(list)
+    for price in prices:
+        by_date[price.effective_ms].append(price)
+    choice = None
+    for oldest, following in pairs[: (len(pairs) + 1) // 2]:
+        later = [
+            each for at_ms in by_date if oldest < at_ms <= following for each in by_date[at_ms]
+        ]
+        superseded = {key for each in later for key in (price_key(each), *_replaced_parts(each))}
+        moved = [each for each in by_date[oldest] if price_key(each) not in superseded]
+        if any(key in superseded for each in moved for key in _replaced_parts(each)):
+            continue  # A price for all tokens must stay before the later ones for input and output.
+        # An operator's rare change would otherwise move with every merge, and reprice ever more.
+        if all(map(_is_imported, moved)):
+            choice = oldest, following, moved
+            break
+        choice = choice or (oldest, following, moved)
+    if choice is None:
+        return None
+    oldest, following, moved = choice
+    kept = [each for each in prices if each.effective_ms != oldest]
+    return kept + [_with_date(each, following, is_implied=each.is_date_implied) for each in moved]
+
+
+def _mergeable_dates(prices: Sequence[Price], now_ms: int) -> list[int]:
+    """Return the past dates that hold only imports and undated changes, oldest first."""
+    fixed = {
+        each.effective_ms for each in prices if not (each.is_date_implied or _is_imported(each))
+    }
+    if not _has_too_many_dates(prices):  # Merging the prices of resources would not help.
+        fixed.update(each.effective_ms for each in prices if not isinstance(each, TokenRate))
+    return sorted({each.effective_ms for each in prices if 0 < each.effective_ms <= now_ms} - fixed)
+
+
+def _has_too_many_dates(prices: Sequence[Price]) -> bool:
+    return len({each.effective_ms for each in prices} - {0}) > costs.PRICE_DATES_MAX
+
+
+def _has_too_many_token_prices(prices: Sequence[Price]) -> bool:
+    return sum(isinstance(each, TokenRate) for each in prices) > costs.TOKEN_PRICES_MAX
 
 
 def _is_imported(price: Price) -> bool:

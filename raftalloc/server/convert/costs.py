@@ -73,7 +73,8 @@ def parse_price_list(message: analytics_pb2.PriceList) -> PricesSet:
     )
     if len(effective_times(parsed)) > PRICE_DATES_MAX:
         problem = f"has more than {PRICE_DATES_MAX} different effective dates"
-        raise InvalidRequest("prices", problem, "delete the oldest prices")
+        remedy = "delete old ones with `raftalloc price delete NAME --effective DATE`"
+        raise InvalidRequest("prices", problem, remedy)
     return parsed
 
 

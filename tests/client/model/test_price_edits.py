@@ -6,6 +6,7 @@ from raftalloc.cli.commands.accounting.price_import import ImportedPrices
 from raftalloc.client.model.price_edits import merge_prices
 from raftalloc.client.model.prices import build_price_list, to_price_list
 from raftalloc.core.model.accounting.pricing import PriceTable
+from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.costs import parse_price_list
 
 WEEK_MS = 7 * 86_400_000
@@ -105,3 +106,29 @@ def test_an_import_by_name_takes_over_from_the_operators_prices_from_now():
     billed = after.of_model("llm", "m")
     assert (billed["input_tokens"], billed["requests"]) == (10**6, 0)
     assert run_import(stored, listed, NOW_MS + WEEK_MS, {"m": "m"}) == stored
+
+
+def test_undated_changes_never_fill_the_list_or_move_a_rare_change():
+    stored = merge_prices(prices({"cpu": 1}), prices({"cpu": 2}), NOW_MS)
+    rare = list(stored)
+    for week in range(1, 200):
+        stored = merge_prices(stored, prices({"gpu": week}), NOW_MS + week * WEEK_MS)
+    assert len(parse_price_list(to_price_list(stored, "", "")).prices) == 102
+    assert stored[:2] == rare
+    assert [each.micros_per_hour / 1e6 for each in stored[2:]] == [1, *range(101, 200)]
+
+
+@pytest.mark.parametrize("dimensions", [("tokens", "input_tokens"), ("requests", "output_tokens")])
+def test_alternating_changes_are_merged_into_a_valid_list(dimensions):
+    stored = []
+    for week in range(130):
+        at_ms = NOW_MS + week * WEEK_MS
+        dimension = dimensions[week % 2]
+        stored = merge_prices(stored, prices({"llm": {dimension: week}}), at_ms)
+        assert table_at(stored, at_ms).of_model("llm", "")[dimension] == week * 10**6
+
+
+def test_a_list_that_is_full_of_given_dates_names_the_remedy():
+    dated = [each for week in range(1, 101) for each in prices({"cpu": week}, week * WEEK_MS)]
+    with pytest.raises(InvalidRequest, match="price delete NAME --effective DATE"):
+        table_at(merge_prices(dated, prices({"cpu": 0.5}), NOW_MS), NOW_MS)
