@@ -69,7 +69,7 @@ class LimitEdit:
         for amount, period_ms in sorted(self.rates[dimension]):  # Removals come first.
             if amount:
                 empty = throttle_pb2.BucketRate(dimension=dimension, period_ms=period_ms)
-                rates.setdefault(period_ms, empty).amount = amount
+                _set_count(rates.setdefault(period_ms, empty), amount)
                 named.append(period_ms)
             elif period_ms:
                 rates.pop(period_ms, None)
@@ -77,6 +77,13 @@ class LimitEdit:
                 rates.clear()
         _edit_bursts(dimension, rates, named, self.bursts.get(dimension, ()))
         return [rates[period_ms] for period_ms in sorted(rates)]
+
+
+def _set_count(rate: BucketRate, amount: int) -> None:
+    """Change a rate's count. A burst that was within the old count stays within the new one."""
+    if rate.burst <= rate.amount:
+        rate.burst = min(rate.burst, amount)
+    rate.amount = amount
 
 
 def _edit_policy(limit: Any, name: str, change: bool | dict[str, int]) -> None:

@@ -203,3 +203,18 @@ def test_each_period_has_its_own_burst(cli, replica):
     assert bursts("--burst requests=none/s") == [20, 700]
     with pytest.raises(InvalidRequest, match="no rate of that period"):
         replica.set_rate_limit("b", burst={"requests": "5/min"})
+
+
+@pytest.mark.parametrize(
+    ("burst", "edit", "expected"),
+    [
+        (500, "requests=10/min", 10),
+        (500, "requests=600/min", 500),
+        (500, "requests=10/min --burst requests=500", 500),
+        (7000, "requests=10/min", 7000),
+    ],
+)
+def test_a_burst_within_the_count_stays_within_a_lower_one(cli, replica, burst, edit, expected):
+    cli(f"limit set x requests=6000/min --burst requests={burst}")
+    cli(f"limit set x {edit}")
+    assert [each.burst for each in replica.get_rate_limit("x").buckets] == [expected]
