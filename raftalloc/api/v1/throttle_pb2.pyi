@@ -661,6 +661,11 @@ class SetLimitRequest(_message.Message):
 
     LIMIT_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
+    """Optional. Fails the call with ABORTED (RATE_LIMIT_CHANGED) unless the stored limit has this
+    digest, or it is `absent` and there is no such limit. Ignored under rules version 11.
+    """
     @_builtins.property
     def limit(self) -> Global___RateLimit:
         """Required."""
@@ -674,10 +679,11 @@ class SetLimitRequest(_message.Message):
         *,
         limit: Global___RateLimit | None = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "limit", b"limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "idempotency", b"idempotency", "limit", b"limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -755,9 +761,12 @@ class GetLimitResponse(_message.Message):
 
     STATUS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
+    digest: _builtins.str
+    """Identifies the limit's settings, for `SetLimitRequest.digest`. Servers up to 0.11.0 omit it."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -767,11 +776,12 @@ class GetLimitResponse(_message.Message):
         *,
         status: Global___RateLimitStatus | None = ...,
         index: _builtins.int = ...,
+        digest: _builtins.str = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "stale", b"stale", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "index", b"index", "stale", b"stale", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

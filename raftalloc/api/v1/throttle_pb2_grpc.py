@@ -103,7 +103,8 @@ class ThrottleServicer(object):
         """Creates or replaces a limit. A new limit starts full. Changing, or deleting and re-creating, a
         limit does not refill it.
 
-        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL).
+        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL),
+        ABORTED (RATE_LIMIT_CHANGED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

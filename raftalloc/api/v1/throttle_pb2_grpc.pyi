@@ -42,7 +42,8 @@ class ThrottleStub:
     """Creates or replaces a limit. A new limit starts full. Changing, or deleting and re-creating, a
     limit does not refill it.
 
-    Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL).
+    Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL),
+    ABORTED (RATE_LIMIT_CHANGED).
     """
     GetLimit: _grpc.UnaryUnaryMultiCallable[_throttle_pb2.GetLimitRequest, _throttle_pb2.GetLimitResponse]
     """Gets a limit and its current levels.
@@ -107,7 +108,8 @@ class ThrottleAsyncStub(ThrottleStub):
     """Creates or replaces a limit. A new limit starts full. Changing, or deleting and re-creating, a
     limit does not refill it.
 
-    Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL).
+    Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL),
+    ABORTED (RATE_LIMIT_CHANGED).
     """
     GetLimit: _aio.UnaryUnaryMultiCallable[_throttle_pb2.GetLimitRequest, _throttle_pb2.GetLimitResponse]  # type: ignore[assignment]
     """Gets a limit and its current levels.
@@ -175,7 +177,8 @@ class ThrottleServicer(metaclass=_abc_1.ABCMeta):
         """Creates or replaces a limit. A new limit starts full. Changing, or deleting and re-creating, a
         limit does not refill it.
 
-        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL).
+        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL),
+        ABORTED (RATE_LIMIT_CHANGED).
         """
 
     @_abc_1.abstractmethod

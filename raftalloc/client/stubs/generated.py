@@ -1379,7 +1379,8 @@ class ThrottleService(Service):
         """Creates or replaces a limit. A new limit starts full. Changing, or deleting and re-creating, a
         limit does not refill it.
 
-        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL).
+        Errors: INVALID_ARGUMENT, NOT_FOUND (UNKNOWN_QUOTA), RESOURCE_EXHAUSTED (THROTTLE_FULL),
+        ABORTED (RATE_LIMIT_CHANGED).
         """
         return await self._caller.write(
             self._method("SetLimit"),

@@ -26,6 +26,7 @@ ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
     throttle.DrawRate: ("caller.is_type_explicit",),
     throttle.AcquirePermit: ("caller.is_type_explicit",),
     throttle.SettlePermit: ("caller.is_type_explicit",),
+    throttle.SetRateLimit: ("digest",),
     ApplyQuotas: ("earlier_spending",),
     SetPrices: ("prices.is_date_implied", "token_prices.is_date_implied"),
 }
@@ -45,6 +46,8 @@ def required_rules(command: Command) -> int:
 
 def to_previous_rules(command: Command) -> Command:
     """Drop the new fields that clients set unasked, so that edits work while the rules are held."""
+    if isinstance(command, throttle.SetRateLimit):
+        return replace(command, digest="")
     if isinstance(command, SetPrices):
         return replace(
             command,

@@ -7,12 +7,16 @@ once, and returns the outcome.
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
+from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttling.throttle import (
     LIMITS_MAX,
+    NO_LIMIT_DIGEST,
     WHOLE_PROVIDER,
     DeleteRateLimit,
     ResumeProvider,
@@ -27,10 +31,20 @@ from raftalloc.core.throttle import health
 from raftalloc.core.throttle.circuits import circuits_within
 
 
+def digest_limit(state: State, name: str, scope: str) -> str:
+    """Hash a limit's settings in their stored form."""
+    spec = state.throttle.provider(name).spec(scope)
+    if not spec.rates:
+        return NO_LIMIT_DIGEST
+    return blake2b(encode_nested(spec).encode(), digest_size=16).hexdigest()
+
+
 def set_limit(state: State, command: SetRateLimit) -> Decision:
     """Create or replace a limit. Only a new one needs its quota to exist, and room in the table."""
     name = command.name
     scope = command.scope
+    if command.digest and command.digest != digest_limit(state, name, scope):
+        return Rejection(rejections.RATE_LIMIT_CHANGED, "digest")
     quota = quota_of(scope)
     # A scope without rates has no limit, though a deleted one may still have state.
     is_new = not state.throttle.provider(name).spec(scope).rates

@@ -28,7 +28,7 @@ from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.throttle import agent_buckets, retries
 from raftalloc.core.throttle.callers import Route, find_route, provider_name
 from raftalloc.core.throttle.circuits import circuits_within
-from raftalloc.core.throttle.limits import unknown_limit
+from raftalloc.core.throttle.limits import digest_limit, unknown_limit
 from raftalloc.core.throttle.token_requests import throttled_by
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
@@ -78,7 +78,8 @@ class ThrottleReads:
         if not found or (view and not view.sees_limit(scope)):
             raise rejection_to_error(unknown_limit(name, scope))
         status = responses.status_to_proto(found[0])
-        return pb.GetLimitResponse(status=status, index=self._engine.index)
+        digest = digest_limit(self._engine.state, name, scope)
+        return pb.GetLimitResponse(status=status, index=self._engine.index, digest=digest)
 
     async def ListLimits(self, request: pb.ListLimitsRequest, call: Call) -> pb.ListLimitsResponse:
         only = validation.optional_name("name", request.name)

@@ -90,6 +90,10 @@ def apply(*definitions: QuotaNode, **more: Any) -> commands.ApplyQuotas:
 
 CASES = {
     "PRICES_CHANGED": (SetPrices((), (), "USD", digest="stale"), ("digest", "")),
+    "RATE_LIMIT_CHANGED": (
+        throttle.SetRateLimit("llm", "", throttle.LimitSpec((rate(10),)), digest="stale"),
+        ("digest", ""),
+    ),
     "QUOTA_CHANGED": (
         apply(QuotaNode("q", "root", version=7)),
         ("version", "q"),

@@ -239,6 +239,7 @@ COMMANDS: tuple[Command, ...] = (
         (costs.Price("gpu", "", 2, 9_000, is_date_implied=True),),
         (costs.TokenPrice("llm", "tokens", 3, "m", 9_000, is_date_implied=True),), "USD",
     ),
+    throttle.SetRateLimit("llm", "", RATE_LIMIT, digest="00ff"),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (

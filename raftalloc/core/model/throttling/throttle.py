@@ -257,6 +257,7 @@ class LimitSpec:
         return next((rate.burst for rate in self.rates if rate.dimension == SLOTS), 0)
 
 
+NO_LIMIT_DIGEST: Final = "absent"
 NO_LIMIT_SPEC: Final = LimitSpec()
 
 
@@ -307,12 +308,16 @@ class Feedback:
 
 @dataclass(frozen=True, slots=True)
 class SetRateLimit:
-    """Create or replace a limit. With `implicit_quota`, its quota need not exist yet."""
+    """Create or replace a limit. With `implicit_quota`, its quota need not exist yet.
+
+    With a `digest`, the command applies only if that is the stored limit's.
+    """
 
     name: str
     scope: str
     spec: LimitSpec
     implicit_quota: bool = False
+    digest: str = ""
 
 
 @dataclass(frozen=True, slots=True)

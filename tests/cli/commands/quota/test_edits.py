@@ -1,5 +1,6 @@
 """An edit changes only the caps that it names, through the CLI, Python and the UI."""
 
+import asyncio
 import itertools
 import json
 
@@ -122,7 +123,7 @@ def test_any_edits_of_a_rate_limit_leave_the_unnamed_rates(cli, replica, edits):
             expected[rate] = amount
         else:
             expected.pop(rate, None)
-            bursts.pop(rate, None)
+        bursts.pop(rate, None)  # Every new count is below the burst, and so caps it.
         if uses_cli:
             cli(f"limit set {name} {dimension}={value}")
         else:
@@ -218,3 +219,19 @@ def test_a_burst_within_the_count_stays_within_a_lower_one(cli, replica, burst, 
     cli(f"limit set x requests=6000/min --burst requests={burst}")
     cli(f"limit set x {edit}")
     assert [each.burst for each in replica.get_rate_limit("x").buckets] == [expected]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_concurrent_edits_of_a_rate_limit_keep_both_caps(run, exists):
+    async def scenario():
+        async with ResourceManager() as manager:
+            if exists:
+                await manager.set_rate_limit("x", requests="600/min")
+            await asyncio.gather(
+                manager.set_rate_limit("x", requests="6/min"),
+                manager.set_rate_limit("x", concurrency=3),
+            )
+            return await manager.get_rate_limit("x")
+
+    limit = run(scenario())
+    assert ([each.burst for each in limit.buckets], limit.concurrency) == ([6], 3)

@@ -10,6 +10,7 @@ from raftalloc.core.model.rejections.codes import (
     HOLDER,
     NO_RATE_GRANTED,
     PRICES_CHANGED,
+    RATE_LIMIT_CHANGED,
     STALE_DRAW,
     THROTTLE_FULL,
     UNKNOWN_RATE_LIMIT,
@@ -61,6 +62,13 @@ SPECS: Final = (
         meaning="The price list was changed after it was read.",
         message="the price list was changed concurrently",
         remedy="read the prices again and repeat the change",
+    ),
+    RejectionSpec(
+        code=RATE_LIMIT_CHANGED,
+        category="ABORTED",
+        meaning="The rate limit was changed after it was read.",
+        message="the rate limit was changed concurrently",
+        remedy="read the limit again and repeat the change",
     ),
     RejectionSpec(
         code=STALE_DRAW,
