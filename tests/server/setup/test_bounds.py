@@ -36,6 +36,7 @@ DAY_MS = 86_400_000
 YEAR_2090_MS = 3_786_912_000_000
 NOT_SETTINGS = {"idempotency", "version", "digest", "deleted", "merge", "built_in", "strict"}
 NOT_SETTINGS |= {"implicit_quota"}  # It skips a check, and is not stored.
+NOT_SETTINGS |= {"is_date_implied"}  # A file gives each price its date.
 CONVERTERS = {
     fleet_pb2.RegisterNodeRequest: requests.parse_register_node,
     reservations_pb2.ReserveRequest: reservations.parse_reserve,
