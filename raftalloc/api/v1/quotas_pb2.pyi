@@ -712,7 +712,9 @@ class Budget(_message.Message):
         AT_ZERO_PREEMPT: Budget._AtZero.ValueType  # 2
         """Live allocations also end after the preemption grace period, unless they are non-preemptible."""
         AT_ZERO_PREEMPT_OPEN_ENDED: Budget._AtZero.ValueType  # 3
-        """Only the allocations without a duration end, once spending and commitments together reach the budget."""
+        """Only the allocations without a duration end, once spending and commitments together reach the budget.
+        Responses leave this default unspecified.
+        """
 
     class AtZero(_AtZero, metaclass=_AtZeroEnumTypeWrapper):
         """The action to take when a budget is exhausted."""
@@ -724,7 +726,9 @@ class Budget(_message.Message):
     AT_ZERO_PREEMPT: Budget.AtZero.ValueType  # 2
     """Live allocations also end after the preemption grace period, unless they are non-preemptible."""
     AT_ZERO_PREEMPT_OPEN_ENDED: Budget.AtZero.ValueType  # 3
-    """Only the allocations without a duration end, once spending and commitments together reach the budget."""
+    """Only the allocations without a duration end, once spending and commitments together reach the budget.
+    Responses leave this default unspecified.
+    """
 
     KIND_FIELD_NUMBER: _builtins.int
     AMOUNT_UNIT_S_FIELD_NUMBER: _builtins.int

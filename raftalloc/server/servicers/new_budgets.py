@@ -13,7 +13,7 @@ from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.quotas.calendars import next_period_start
 from raftalloc.core.model.quotas.quota_spec import EarlierSpending
 from raftalloc.core.quota.spending import covered_kinds
-from raftalloc.core.state.quotas.tree import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.server.convert.costs import prices_to_proto
 
 if TYPE_CHECKING:
@@ -73,9 +73,19 @@ class NewBudgets:
         tree = Tree(self._engine.state, command)
         totals = Counter[str]()
         for agent_type, amount in work.counted(by_type.items(), 3):
-            quota = agent_type if tree.parent(agent_type) or agent_type in tree.changed else DEFAULT
+            quota = _find_payer(tree, agent_type)
             totals.update(dict.fromkeys((quota, *tree.ancestors(quota)), amount))
         return totals
+
+
+def _find_payer(tree: Tree, agent_type: str) -> str:
+    """Return an agent type's quota. A deleted quota's spending stays with its nearest remaining ancestor."""
+    name = agent_type
+    for _ in range(QUOTA_DEPTH_MAX):
+        if name == ROOT or tree.parent(name):
+            return name
+        name = tree.state.quotas.lineage.last_parent(name) or DEFAULT
+    return DEFAULT
 
 
 def _may_have_spent(state: State) -> bool:

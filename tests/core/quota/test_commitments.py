@@ -209,3 +209,23 @@ def test_open_ended_work_is_preempted_unless_the_budget_only_refuses(option, not
     assert not harness.events(Preempting)
     harness.advance(1)
     assert harness.values(Preempting, "allocation_id") == [open_ended.subject] * notices
+
+
+def test_hours_in_the_next_period_preempt_nothing_in_this_one():
+    harness = Harness(node("n", cpu=8_000), set_quota("a", budgets={"cpu": "100h/day"}))
+    harness.advance(24 * HOUR - harness.now_ms - 2 * HOUR)
+    harness.submit(allocate(cpu=2_000), allocate(cpu=6_000, duration_ms=16 * HOUR + HOUR // 2))
+    assert len(harness.events(Granted)) == 2
+    harness.advance(2 * HOUR)
+    assert not harness.events(Preempting)
+    harness.advance(6 * HOUR + HOUR // 2)  # Of the new day's hours, 87 are committed.
+    assert len(harness.events(Preempting)) == 1
+
+
+def test_long_allocation_commits_only_its_part_of_its_last_period():
+    harness = Harness(node("n", cpu=8_000), set_quota("a", budgets={"cpu": "30h/day"}))
+    harness.advance(24 * HOUR - harness.now_ms - HOUR)
+    harness.submit(allocate(cpu=1_000, duration_ms=26 * HOUR))
+    harness.advance(25 * HOUR)
+    assert code_of(harness.submit(allocate(cpu=2_000, duration_ms=15 * HOUR))) == "BUDGET_EXCEEDED"
+    assert harness.submit(allocate(cpu=2_000, duration_ms=14 * HOUR)).status == GRANTED

@@ -110,8 +110,18 @@ class Account:
     def uncommitted_at(self, at_ms: int) -> int:
         """Return the unit-ms that new work may commit, in this period and in every later one."""
         assert self.commitments is not None
-        later = self.budget.total_unit_ms * self._scale - self.commitments.in_later_period()
+        later = self.budget.total_unit_ms * self._scale - self.commitments.in_later_period(
+            self.ends_ms
+        )
         return min(self._scaled_uncommitted(self.commitments, at_ms), later) // self._scale
+
+    def sustains_commitments(self, at_ms: int) -> bool:
+        """Return whether the allocations that have an end could go on for ever."""
+        totals = self.commitments
+        if totals is None or not totals.is_calendar:
+            return True  # A long allocation has committed a whole window.
+        fits_later = totals.rate * self.budget.longest_ms <= self.budget.total_unit_ms * self._scale
+        return fits_later and totals.rate * (self.ends_ms - at_ms) <= self._scaled_balance(at_ms)
 
     def stop_ms(self) -> int:
         """Return when spending and commitments reach a budget that then preempts open-ended work, or 0."""
@@ -127,12 +137,14 @@ class Account:
     def open_ended_load(self) -> int:
         """The load of the allocations that have committed nothing. Only they lower the uncommitted balance."""
         totals = self.commitments
-        return self._exact_load - (totals.short_rate + totals.long_rate if totals else 0)
+        return self._exact_load - (totals.rate if totals else 0)
 
     def _scaled_uncommitted(self, totals: Commitments, at_ms: int) -> int:
+        return self._scaled_balance(at_ms) - totals.in_period(at_ms, self.ends_ms)
+
+    def _scaled_balance(self, at_ms: int) -> int:
         balance = self.remaining_at(self.as_of_ms) * self._scale - self.fraction
-        balance -= self._exact_load * (at_ms - self.as_of_ms)
-        return balance - totals.in_period(at_ms, self.ends_ms)
+        return balance - self._exact_load * (at_ms - self.as_of_ms)
 
     @property
     def _scale(self) -> int:

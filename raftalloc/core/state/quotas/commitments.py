@@ -1,75 +1,109 @@
 """Running totals of the future spending of one account's allocations. See `quota.commitments`.
 
-A *short* allocation lasts at most one period, and commits the rest of its run to the current period.
-A *long* one commits every period in full. Amounts are in the scale of the account's load.
+Under a calendar budget, an allocation commits to each period the part of its run that falls in it.
+Under any other, a *short* allocation, which lasts at most one window, commits the rest of its run, and
+a *long* one a whole window. Amounts are in the scale of the account's load.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
+from raftalloc.core.model.quotas.calendars import next_period_start
+from raftalloc.core.model.quotas.periods import LIFETIME, ROLLING, ROLLING_STEPS, step_ms
 from raftalloc.core.model.quotas.quota_spec import Budget
 
 
 @dataclass(slots=True)
 class Commitments:
-    """Totals that take constant time to update and to read.
+    """Totals whose cost does not depend on the number of allocations.
 
     Attributes:
         short_rate: The load of the short allocations.
         weighted_ends: Sum of load * end time over them. What they have yet to spend is then
             `weighted_ends - short_rate * now`.
-        short_total: Sum of load * duration over them.
         long_rate: The load of the long allocations.
-        fill_steps: For a rolling budget, by the step in which long allocations come to span the whole
-            window: their load, and the sum of load * that time.
+        groups: A load, and the sum of load * time. For a calendar budget, the time is an allocation's end,
+            and the key is the end of that period. For a rolling budget, it is when a long allocation comes
+            to span the whole window, and the key is the number of that step.
     """
 
     budget: Budget = field(compare=False)
     short_rate: int = 0
     weighted_ends: int = 0
-    short_total: int = 0
     long_rate: int = 0
-    fill_steps: dict[int, tuple[int, int]] = field(default_factory=dict)
+    groups: dict[int, tuple[int, int]] = field(default_factory=dict)
+
+    @property
+    def rate(self) -> int:
+        """The load of all allocations that have an end."""
+        return self.short_rate + self.long_rate
+
+    @property
+    def is_calendar(self) -> bool:
+        return self.budget.period not in (ROLLING, LIFETIME)
 
     def add(self, load: int, granted_ms: int, ends_ms: int) -> None:
         """Count an allocation, or remove it if `load` is negative. One without an end commits nothing."""
         if not ends_ms:
             return
-        if ends_ms - granted_ms <= self.budget.longest_ms:
+        budget = self.budget
+        is_long = ends_ms - granted_ms > budget.longest_ms
+        if is_long:
+            self.long_rate += load
+        else:
             self.short_rate += load
             self.weighted_ends += load * ends_ms
-            self.short_total += load * (ends_ms - granted_ms)
-            return
-        self.long_rate += load
-        if self.budget.period == ROLLING:
-            filled_ms = granted_ms + self.budget.length_ms
-            step = filled_ms // step_ms(self.budget.length_ms)
-            rate, weighted = self.fill_steps.pop(step, (0, 0))
-            if rate + load:
-                self.fill_steps[step] = rate + load, weighted + load * filled_ms
+        if self.is_calendar:
+            self._add_to_group(next_period_start(budget.period, ends_ms - 1), load, ends_ms)
+        elif is_long and budget.period == ROLLING:
+            filled_ms = granted_ms + budget.length_ms
+            self._add_to_group(filled_ms // step_ms(budget.length_ms), load, filled_ms)
+
+    def _add_to_group(self, key: int, load: int, at_ms: int) -> None:
+        rate, weighted = self.groups.pop(key, (0, 0))
+        if rate + load:
+            self.groups[key] = rate + load, weighted + load * at_ms
 
     def in_period(self, now_ms: int, period_end_ms: int) -> int:
         """Return the amount committed from now to the current period or rolling window."""
+        if self.is_calendar:
+            ending_rate, weighted = self._ending_by(period_end_ms)
+            return weighted + (self.rate - ending_rate) * period_end_ms - self.rate * now_ms
         short = self.weighted_ends - self.short_rate * now_ms
         return short + self.long_rate * (period_end_ms - now_ms) + self._unfilled(period_end_ms)
 
-    def in_later_period(self) -> int:
-        """Return a bound on the amount committed to any one later period, constant between events."""
-        if not self.long_rate:
-            return 0  # The short allocations fit the current period, and so any other.
-        return self.long_rate * self.budget.longest_ms + self.short_total
+    def in_later_period(self, period_end_ms: int) -> int:
+        """Return a bound on the amount committed to any one later calendar period."""
+        if not self.is_calendar:
+            return 0
+        later_rate = self.rate - self._ending_by(period_end_ms)[0]
+        if not later_rate:
+            return 0
+        next_end_ms = next_period_start(self.budget.period, period_end_ms)
+        ending_rate, weighted = self.groups.get(next_end_ms, (0, 0))
+        beyond_rate = later_rate - ending_rate
+        in_next = weighted + beyond_rate * next_end_ms - later_rate * period_end_ms
+        return max(in_next, beyond_rate * self.budget.longest_ms)
+
+    def _ending_by(self, at_ms: int) -> tuple[int, int]:
+        """Return the totals of the allocations that end by the end of a calendar period."""
+        rate = weighted = 0
+        for period_end_ms, (group_rate, group_weighted) in self.groups.items():
+            if period_end_ms <= at_ms:
+                rate += group_rate
+                weighted += group_weighted
+        return rate, weighted
 
     def _unfilled(self, at_ms: int) -> int:
         """Return what long allocations add to a rolling window after `at_ms`, until they span all of it."""
-        if not self.fill_steps:
+        if not self.groups:
             return 0
         step, elapsed_ms = divmod(at_ms, step_ms(self.budget.length_ms))
-        rate, _ = self.fill_steps.get(step, (0, 0))
+        rate, _ = self.groups.get(step, (0, 0))
         # Some of the current step's allocations span the window already, so this is an upper bound.
         total = rate * (step_ms(self.budget.length_ms) - elapsed_ms)
         for later_step in range(step + 1, step + ROLLING_STEPS + 1):
-            rate, weighted = self.fill_steps.get(later_step, (0, 0))
+            rate, weighted = self.groups.get(later_step, (0, 0))
             total += weighted - rate * at_ms
         return total

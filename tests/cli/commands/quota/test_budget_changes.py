@@ -48,6 +48,19 @@ def test_new_budget_counts_earlier_spending_once(cli, replica):
         spend(replica, "lab")
 
 
+def test_deleted_quota_leaves_its_spending_with_its_parent(cli, replica):
+    cli("limit set llm requests=600/min")
+    cli("price set llm:input_tokens=10")
+    cli("quota set org")
+    cli("quota set project --parent org")
+    spend(replica, "project")
+    assert replica.analyze_cost().total == 30
+    replica.delete_quota("project")
+    for quota, spent in (("org", 30), ("default", 0)):
+        cli(f"quota set {quota} --budget cost=100/9d")
+        assert replica.get_quota_usage(quota).budgets[0].spent == spent
+
+
 def test_new_period_counts_earlier_spending_and_a_new_amount_keeps_corrections(cli, replica):
     cli("limit set llm requests=600/min")
     cli("price set llm:input_tokens=10")
