@@ -33,6 +33,7 @@ from raftalloc.integrations.llm.providers import (
 )
 from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import unmetered_call, unpriced_tool
+from raftalloc.integrations.llm.stream_usage import UsageSupport
 from raftalloc.integrations.llm.unseen import find_unseen_input
 from raftalloc.integrations.llm.usage import find_tier
 from raftalloc.runtime.system import SystemClock
@@ -59,12 +60,11 @@ class History:
 
     Attributes:
         unfinished: The background calls whose usage is still to come.
-        lacks_usage_option: The endpoints and models that reject `include_usage`.
     """
 
     forecaster: Forecaster = field(default_factory=Forecaster)
     unfinished: Recent[Call] = field(default_factory=Recent)
-    lacks_usage_option: Recent[bool] = field(default_factory=Recent)
+    usage_support: UsageSupport = field(default_factory=UsageSupport)
     warnings: set[str] = field(default_factory=set)
 
     def warn_once(self, message: str) -> None:
@@ -111,7 +111,7 @@ class Meter:
         self._sweeper = Sweeper(may_abandon=sweeps)
         self._forecaster = history.forecaster
         self._has_prices = False
-        self.lacks_usage_option = history.lacks_usage_option
+        self.usage_support = history.usage_support
         self.warn_once = history.warn_once
 
     def plan(

@@ -10,12 +10,12 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.llm.payload import JsonObject, as_object, parse_object
+from raftalloc.integrations.llm.recent import Recent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-INVALID_STATUSES: Final = (400, 422)
-
+_INVALID_STATUSES: Final = (400, 422)
 _LINE_BYTES_MAX: Final = 64 << 10
 _USAGE: Final = re.compile(rb'"usage"\s*:\s*\{')
 _SIGNATURE: Final = re.compile(
@@ -45,10 +45,23 @@ def is_signed(headers: Mapping[str, str]) -> bool:
     return any(map(_SIGNATURE.search, names))
 
 
-def rejects_usage_option(status: int, content: bytes) -> bool:
-    """Check whether a response says that the provider does not know the option."""
-    names_option = b"stream_options" in content or b"include_usage" in content
-    return status in INVALID_STATUSES and names_option
+class UsageSupport:
+    """Learns which endpoints take the option, since a rejection need not name it."""
+
+    def __init__(self) -> None:
+        self._accepts: Recent[bool] = Recent()
+
+    def is_lacking(self, endpoint: str) -> bool:
+        return self._accepts.get(endpoint) is False
+
+    def needs_resend(self, endpoint: str, status: int) -> bool:
+        """Note the status of a request with the option, and check whether to send the original."""
+        if 200 <= status < 300:
+            self._accepts.put(endpoint, True)
+        return status in _INVALID_STATUSES and not self._accepts.get(endpoint)
+
+    def on_served_without(self, endpoint: str) -> None:
+        self._accepts.put(endpoint, False)
 
 
 class UsageFilter:

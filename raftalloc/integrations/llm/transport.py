@@ -215,7 +215,8 @@ class _MeteredTransport:
         except self.http.RequestNotRead:
             return None
         key = f"{url.host} {url.port} {url.path} {model_name(url.path, body)}"
-        if self.meter.lacks_usage_option.get(key):
+        # A top-level `usage` is how a caller of OpenRouter asks for the usage event.
+        if "usage" in body or self.meter.usage_support.is_lacking(key):
             return None
         content = stream_usage.ask_for_usage(url.path, body)
         if not content:
@@ -228,10 +229,12 @@ class _MeteredTransport:
         )
         return _UsageRequest(asking, key)
 
-    def _raised_for_usage_option(self, error: Exception) -> bool:
-        """Check whether a hook or a transport raised the provider's rejection of the option."""
+    def _raised_for_usage_option(self, error: Exception, key: str) -> bool:
+        """Check whether a hook or a transport raised what may be a rejection of the option."""
         response = find_response(self.http, error)
-        return response is not None and _rejects_usage_option(response)
+        return response is not None and self.meter.usage_support.needs_resend(
+            key, response.status_code
+        )
 
     def _plan(self, request: httpx2.Request) -> Plan | None:
         try:
@@ -313,30 +316,28 @@ class _Transport(_MeteredTransport):
         asking = self._ask_for_usage(request)
         if asking is None:
             return self._attempt(request)
-        if response := self._attempt_with_usage(asking.request):
+        if response := self._attempt_with_usage(*asking):
             return response
         response = self._attempt(request)
         if response.is_success:
-            self.meter.lacks_usage_option.put(asking.key, True)
+            self.meter.usage_support.on_served_without(asking.key)
         return response
 
-    def _attempt_with_usage(self, request: httpx2.Request) -> httpx2.Response | None:
-        """Return the response without its usage event, or None if the provider rejects the option."""
+    def _attempt_with_usage(self, request: httpx2.Request, key: str) -> httpx2.Response | None:
+        """Return the response without its usage event, or None if the option may be at fault."""
         try:
             response = self._attempt(request)
         except Exception as error:
-            if self._raised_for_usage_option(error):
+            if self._raised_for_usage_option(error, key):
                 return None
             raise
+        if self.meter.usage_support.needs_resend(key, response.status_code):
+            response.close()
+            return None
         if response.is_success:
             body = _derive(FilteredBody, self.http.SyncByteStream)(response)
             return self._with_body(response, body)
-        if response.status_code not in stream_usage.INVALID_STATUSES:
-            return response
-        content = response.read()
-        if _rejects_usage_option(response):
-            return None
-        return self._with_body(response, self.http.ByteStream(content))
+        return response
 
     def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
@@ -383,30 +384,30 @@ class _AsyncTransport(_MeteredTransport):
         asking = self._ask_for_usage(request)
         if asking is None:
             return await self._attempt(request)
-        if response := await self._attempt_with_usage(asking.request):
+        if response := await self._attempt_with_usage(*asking):
             return response
         response = await self._attempt(request)
         if response.is_success:
-            self.meter.lacks_usage_option.put(asking.key, True)
+            self.meter.usage_support.on_served_without(asking.key)
         return response
 
-    async def _attempt_with_usage(self, request: httpx2.Request) -> httpx2.Response | None:
-        """Return the response without its usage event, or None if the provider rejects the option."""
+    async def _attempt_with_usage(
+        self, request: httpx2.Request, key: str
+    ) -> httpx2.Response | None:
+        """Return the response without its usage event, or None if the option may be at fault."""
         try:
             response = await self._attempt(request)
         except Exception as error:
-            if self._raised_for_usage_option(error):
+            if self._raised_for_usage_option(error, key):
                 return None
             raise
+        if self.meter.usage_support.needs_resend(key, response.status_code):
+            await response.aclose()
+            return None
         if response.is_success:
             body = _derive(AsyncFilteredBody, self.http.AsyncByteStream)(response)
             return self._with_body(response, body)
-        if response.status_code not in stream_usage.INVALID_STATUSES:
-            return response
-        content = await response.aread()
-        if _rejects_usage_option(response):
-            return None
-        return self._with_body(response, self.http.ByteStream(content))
+        return response
 
     async def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
@@ -445,10 +446,6 @@ class _AsyncTransport(_MeteredTransport):
 
     async def aclose(self) -> None:
         await self.wrapped.aclose()
-
-
-def _rejects_usage_option(response: httpx2.Response) -> bool:
-    return stream_usage.rejects_usage_option(response.status_code, response.content)
 
 
 @contextlib.contextmanager

@@ -17,8 +17,8 @@ from raftalloc.integrations.llm.admission import admit_request
 from raftalloc.integrations.llm.call import CountedRequest
 from raftalloc.integrations.llm.meter import Meter
 from raftalloc.integrations.llm.providers import ErrorFormat, find_provider
-from raftalloc.integrations.llm.recent import Recent
 from raftalloc.integrations.llm.refusals import unpriced_api
+from raftalloc.integrations.llm.stream_usage import UsageSupport
 from raftalloc.integrations.proxy import bodies
 from raftalloc.integrations.proxy.calls import Capacity, OpenCall
 from raftalloc.integrations.proxy.compression import GzipDecoder, choose_decoder
@@ -65,7 +65,7 @@ class Gateway:
         self._accounts = accounts
         self._wait = wait
         self._session = open_session()
-        self._lacks_usage_option: Recent[bool] = Recent()
+        self._usage_support = UsageSupport()
 
     async def close(self) -> None:
         await self._accounts.close()
@@ -133,14 +133,14 @@ class Gateway:
             if not (body.plan and body.with_usage):
                 return await self._attempt(request, body.plan, content)
             model = f"{principal} {route.upstream.name} {body.plan.model}"
-            if not self._lacks_usage_option.get(model):
+            if not self._usage_support.is_lacking(model):
                 relay = await self._attempt(request, body.plan, body.with_usage, hides_usage=True)
-                if not relay.rejects_usage_option:
+                if not self._usage_support.needs_resend(model, relay.status):
                     return relay
                 relay.close()
             relay = await self._attempt(request, body.plan, content)
             if relay.is_accepted:
-                self._lacks_usage_option.put(model, True)
+                self._usage_support.on_served_without(model)
             return relay
         finally:
             self.buffered.release(principal, len(content))

@@ -14,7 +14,7 @@ from raftalloc.integrations.llm.call import Exchange, NetworkErrors
 from raftalloc.integrations.llm.outcomes import rejects_key
 from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.refusals import NO_RETRY
-from raftalloc.integrations.llm.stream_usage import UsageFilter, rejects_usage_option
+from raftalloc.integrations.llm.stream_usage import UsageFilter
 from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.filters import SecretFilter
 from raftalloc.integrations.proxy.headers import Headers, to_caller
@@ -85,9 +85,8 @@ class Relay:
         return self._response.ok
 
     @property
-    def rejects_usage_option(self) -> bool:
-        """Whether the provider does not know the option that the proxy added."""
-        return self._usage is not None and rejects_usage_option(self._response.status, self._ahead)
+    def status(self) -> int:
+        return self._response.status
 
     async def send(
         self, session: aiohttp.ClientSession, method: str, headers: Headers, content: bytes

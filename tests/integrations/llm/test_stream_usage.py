@@ -9,7 +9,7 @@ import openai
 import pytest
 
 from raftalloc import RateLimiter, SyncRateLimiter
-from raftalloc.integrations.llm import rate_limited
+from raftalloc.integrations.llm import meter, rate_limited
 from tests.integrations.llm.support import (
     NO_ROOTS,
     PROMPT,
@@ -36,6 +36,7 @@ def limiter(request):
 
 @pytest.fixture(autouse=True)
 def _reasoning_model(provider):
+    meter.process_history.cache_clear()
     provider.script = lambda: answer(provider)
 
 
@@ -49,7 +50,7 @@ def answer(provider):
 
 
 def reject_option(provider, status=400):
-    rejection = error_reply(status, message="Unknown parameter: stream_options")
+    rejection = error_reply(status, message="Extra inputs are not permitted")
     provider.script = lambda: rejection if "stream_options" in sent(provider) else answer(provider)
 
 
@@ -90,6 +91,12 @@ def test_caller_that_asks_for_usage_gets_it(provider, limiter):
     assert bills(limiter) == EXACT
 
 
+def test_caller_that_asks_with_a_usage_option_gets_it(provider, limiter):
+    provider.script = lambda: stream_reply([ANSWER, USAGE, "[DONE]"])
+    assert read(provider, limiter, extra_body={"usage": {"include": True}}) == [ANSWER, USAGE]
+    assert bills(limiter) == EXACT
+
+
 def test_compressed_stream_is_filtered(provider, limiter):
     def compressed():
         reply = answer(provider)
@@ -120,11 +127,19 @@ def test_rejection_that_a_hook_raises_is_retried(provider):
     assert "Yes." in read_raw(provider, rate_limited(inner, recording(SyncRateLimiter))).text
 
 
-def test_other_error_reaches_the_caller_without_a_retry(provider, limiter):
-    provider.script = lambda: error_reply(400, message="bad role")
-    with pytest.raises(openai.BadRequestError, match="bad role"):
-        read(provider, limiter)
-    assert provider.statuses == {400: 1}
+def test_other_error_is_resent_only_until_the_option_has_been_accepted(provider, limiter):
+    def fail():
+        provider.script = lambda: error_reply(400, message="bad role")
+        with pytest.raises(openai.BadRequestError, match="bad role"):
+            read(provider, limiter)
+
+    fail()
+    assert provider.statuses == {400: 2}
+    provider.script = lambda: answer(provider)
+    assert read(provider, limiter) == [ANSWER]
+    assert bills(limiter)[-1:] == EXACT
+    fail()
+    assert provider.statuses == {400: 3, 200: 1}
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ def test_curl_is_billed_in_every_framing(team, provider, program):
 
 
 def test_a_provider_without_the_usage_option_still_streams(team, provider):
-    rejection = {"detail": [{"loc": ["body", "stream_options"], "type": "extra_forbidden"}]}
+    rejection = {"detail": "Extra inputs are not permitted"}
     provider.script = lambda: (
         b"stream_options" in provider.last_request[2] and json_reply(rejection, 422)
     )
