@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.errors import Rejected
@@ -11,7 +10,7 @@ from raftalloc.integrations.llm.refusals import explain_rejection
 from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
-    from raftalloc import Permit, RateLimiter, SyncRateLimiter
+    from raftalloc import Permit, RateLimiter
     from raftalloc.integrations.llm.call import Quote
 
 PROBE_POLL_SECONDS: Final = 0.5
@@ -74,15 +73,3 @@ async def admit_request(limiter: RateLimiter, timeout: float | None) -> Permit:
             if not (delay := admission.probe_delay(error)):
                 raise
         await asyncio.sleep(delay)
-
-
-def admit_request_blocking(limiter: SyncRateLimiter, timeout: float | None) -> Permit:
-    """See `admit_request`."""
-    admission = Admission(limiter.name, timeout)
-    while True:
-        try:
-            return limiter.acquire(timeout=admission.time_left())
-        except Rejected as error:
-            if not (delay := admission.probe_delay(error)):
-                raise
-        time.sleep(delay)

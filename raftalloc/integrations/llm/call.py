@@ -401,6 +401,14 @@ class CountedRequest(Exchange):
         )
 
 
+class CountedRead(CountedRequest):
+    """A counted request that ends with its headers, so that an unread body keeps no slot."""
+
+    def on_headers(self, status: int, headers: Mapping[str, str]) -> None:
+        super().on_headers(status, headers)
+        self.end()
+
+
 class Retrieval(Exchange):
     """A later look at a response that was still running when its call was settled."""
 

@@ -16,16 +16,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar, cas
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.limiter import caller_key, principal_key
 from raftalloc.client.throttle.permit import bind_to_loop
-from raftalloc.errors import InvalidRequest, RaftallocError, RateLimited, Rejected
+from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm import stream_usage
-from raftalloc.integrations.llm.admission import admit_request, admit_request_blocking
 from raftalloc.integrations.llm.body import (
     AsyncFilteredBody,
     AsyncMeteredBody,
     FilteredBody,
     MeteredBody,
 )
-from raftalloc.integrations.llm.call import CountedRequest, Exchange, NetworkErrors, Plan
+from raftalloc.integrations.llm.call import CountedRead, Exchange, NetworkErrors, Plan
 from raftalloc.integrations.llm.endpoints import manages_llm_data, model_name, needs_no_permit
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter, process_history
@@ -33,7 +32,8 @@ from raftalloc.integrations.llm.nesting import Offer, take_offer
 from raftalloc.integrations.llm.payload import parse_object
 from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.raised import find_response, report_raised
-from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error, unpriced_api
+from raftalloc.integrations.llm.reads import admit_read, admit_read_blocking
+from raftalloc.integrations.llm.refusals import NO_RETRY, describe_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -54,7 +54,6 @@ _LIMITER_SOURCES: Final = {
     SyncRateLimiter: "SyncResourceManager.rate_limiter()",
     RateLimiter: "ResourceManager.rate_limiter() or manager.asynchronous.rate_limiter()",
 }
-_PROVIDER_FAULTS: Final = ("CIRCUIT_OPEN", "PROVIDER_BLOCKED")
 
 
 class _Closeable(Protocol):
@@ -255,6 +254,14 @@ class _MeteredTransport:
             raise InvalidRequest("limiter", problem, remedy)
         return limiter
 
+    def _limiter_for_read(self, request: httpx2.Request, kind: type[Limiter]) -> Limiter | None:
+        if needs_no_permit(request.method, request.url.path):
+            return None
+        try:
+            return self._limiter("", kind)
+        except InvalidRequest:  # A function may know only models.
+            return None
+
     def _take_over(self, request: httpx2.Request, caller: object) -> Exchange | None:
         if exchange := take_offer(request, self, caller):
             self.meter.warn_once(
@@ -282,10 +289,12 @@ class _MeteredTransport:
         status, headers, body = refusal.to_response(provider.error_format)
         return cast("httpx2.Response", self.http.Response(status, headers=headers, json=body))
 
-    def _count(self, request: httpx2.Request, permit: Permit) -> Exchange | None:
+    def _count(self, request: httpx2.Request, permit: Permit | None) -> Exchange | None:
         """Start a request that uses no tokens."""
+        if permit is None:
+            return None
         if not manages_llm_data(request.url.path):
-            return CountedRequest(permit, _network_errors(self.http))
+            return CountedRead(permit, _network_errors(self.http))
         # A request's price is meant for the job itself, and not for each look at it.
         permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
         return None
@@ -350,15 +359,12 @@ class _Transport(_MeteredTransport):
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
-            elif not needs_no_permit(request.method, request.url.path):
-                with _sparing_stored_data(request):
-                    limiter = self._limiter("", SyncRateLimiter)
-                    caller = caller_key(limiter, "")
-                    exchange = self._take_over(request, caller)
-                    if exchange is None:
-                        with _asking_for_request_price(limiter.name):
-                            permit = admit_request_blocking(limiter, _wait(request))
-                        exchange = self._count(request, permit)
+            elif limiter_for_read := self._limiter_for_read(request, SyncRateLimiter):
+                caller = caller_key(limiter_for_read, "")
+                exchange = self._take_over(request, caller)
+                if exchange is None:
+                    permit = admit_read_blocking(limiter_for_read, request.url.path, _wait(request))
+                    exchange = self._count(request, permit)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
@@ -420,16 +426,14 @@ class _AsyncTransport(_MeteredTransport):
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
-            elif not needs_no_permit(request.method, request.url.path):
-                with _sparing_stored_data(request):
-                    limiter = self._limiter("", RateLimiter)
-                    caller = caller_key(limiter, "")
-                    exchange = self._take_over(request, caller)
-                    if exchange is None:
-                        with _asking_for_request_price(limiter.name):
-                            permit = await admit_request(limiter, _wait(request))
+            elif limiter_for_read := self._limiter_for_read(request, RateLimiter):
+                caller = caller_key(limiter_for_read, "")
+                exchange = self._take_over(request, caller)
+                if exchange is None:
+                    permit = await admit_read(limiter_for_read, request.url.path, _wait(request))
+                    if permit:
                         bind_to_loop(permit)
-                        exchange = self._count(request, permit)
+                    exchange = self._count(request, permit)
         except RaftallocError as error:
             return self._refuse(request, error)
         if exchange is None:
@@ -446,27 +450,6 @@ class _AsyncTransport(_MeteredTransport):
 
     async def aclose(self) -> None:
         await self.wrapped.aclose()
-
-
-@contextlib.contextmanager
-def _sparing_stored_data(request: httpx2.Request) -> Iterator[None]:
-    """Let only the rate stop a request for an LLM provider's stored data, which is already paid for."""
-    try:
-        yield
-    except RaftallocError as error:
-        is_over_rate = isinstance(error, RateLimited) and error.code not in _PROVIDER_FAULTS
-        if is_over_rate or not manages_llm_data(request.url.path):
-            raise
-
-
-@contextlib.contextmanager
-def _asking_for_request_price(limit: str) -> Iterator[None]:
-    try:
-        yield
-    except Rejected as error:
-        if error.code == "UNPRICED_MODEL":
-            raise unpriced_api(limit) from None
-        raise
 
 
 def _form_fields(request: httpx2.Request) -> JsonObject:
