@@ -24,12 +24,13 @@ from raftalloc.manager.acquire_options import (
     show_keywords,
 )
 from raftalloc.manager.base import ManagerBase
-from raftalloc.manager.decorator import Requirement, not_a_decorator
+from raftalloc.manager.decorator import Requirement
 from raftalloc.manager.dropped_handles import hand_out
 from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.manager.placed_request import PlacedRequest
 from raftalloc.manager.requires.holds import Owner
 from raftalloc.manager.requires.self_waits import SelfWaitGuard
+from raftalloc.manager.sync_handles import not_a_decorator
 from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:

@@ -8,7 +8,6 @@ from raftalloc.api.v1 import analytics_pb2
 from raftalloc.base.installation import require_complete
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import TokenRates, build_price_list
-from raftalloc.client.stubs.prices import read_change_time, update_prices
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.kinds import parse_kind
@@ -248,9 +247,9 @@ class AnalyticsMixin(UsageMixin):
         await self._connect().flush_limiters()
         effective_ms = 0 if effective is None else to_epoch_ms(effective, field="effective")
         given = build_price_list(rates or {}, token_rates or {}, currency, effective_ms, timezone)
-        await update_prices(
-            self._client.analytics, given, await read_change_time(self._client.usage)
-        )
+        from raftalloc.manager.price_edits import update_prices  # Slow to import.
+
+        await update_prices(self._client, given)
 
     async def get_prices(self) -> analytics_pb2.PriceList:
         """Get the cluster's price list.

@@ -222,10 +222,3 @@ def _async_protocol(result: object, *, waits: bool) -> type | None:
         each for each in (AsyncIterator, AbstractAsyncContextManager) if isinstance(result, each)
     ]
     return protocols[0] if len(protocols) == 1 else None
-
-
-def not_a_decorator() -> TypeError:
-    """Build the error for `@manager.acquire(...)`."""
-    return TypeError(
-        "acquire is not a decorator; use @manager.requires(...), with the same arguments"
-    )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from raftalloc.client.handles.allocation import already_released
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
-from raftalloc.manager.decorator import not_a_decorator
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -197,6 +196,13 @@ class SyncReservation:
     def cancel(self) -> None:
         """Cancel the reservation. See `Reservation.cancel`."""
         self._manager.run(self.asynchronous.cancel())
+
+
+def not_a_decorator() -> TypeError:
+    """Build the error for `@manager.acquire(...)`."""
+    return TypeError(
+        "acquire is not a decorator; use @manager.requires(...), with the same arguments"
+    )
 
 
 def to_blocking(allocation: Allocation) -> SyncAllocation:

@@ -15,7 +15,7 @@ from raftalloc.errors import NotLeader, OutcomeUnknown, Overloaded, Unavailable
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.retry import Caller
+    from raftalloc.client.rpc.sender import Sender
     from raftalloc.client.rpc.transport import Response
 
 LONG_POLL_BACKOFF_S: Final = 0.75
@@ -25,7 +25,7 @@ LONG_POLL_BACKOFF_S_MAX: Final = 4.0
 class LongPolls:
     """The long polls of one client."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Sender) -> None:
         self._caller = caller
         self._router = caller.router
         self._open: dict[str, set[asyncio.Timeout]] = {}

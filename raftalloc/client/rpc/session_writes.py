@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.retry import Caller
+    from raftalloc.client.rpc.sender import Sender
     from raftalloc.client.rpc.transport import Response
 
 CLOSE_TIMEOUT_S: Final = 1.0
@@ -50,7 +50,7 @@ _CLOSE_SESSION: Final = "/raftalloc.api.v1.Allocator/CloseSession"
 class SessionWrites:
     """Opens and closes a client's sessions, and numbers its writes."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Sender) -> None:
         self._caller = caller
         self.pool = SessionPool(self._open_session, loop_time)
         self._open_session_state: CallState | None = None

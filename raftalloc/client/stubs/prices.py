@@ -12,34 +12,10 @@ from raftalloc.errors import RaftallocError, Rejected
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.client.stubs.generated import AnalyticsService, UsageService
+    from raftalloc.client.stubs.generated import AnalyticsService
 
 ATTEMPTS_MAX: Final = 32
 """An attempt fails only because another change succeeded, so this many simultaneous ones all do."""
-
-
-async def read_change_time(usage: UsageService) -> int:
-    """Return the time from which a change applies: now, and after all usage that is recorded."""
-    from raftalloc.runtime.system import SystemClock
-
-    return max(
-        (await usage.utilization()).at_ms + 1, SystemClock().wall_ms()
-    )  # An idle cluster's clock lags.
-
-
-async def update_prices(
-    service: AnalyticsService, given: analytics_pb2.PriceList, now_ms: int
-) -> analytics_pb2.PriceList:
-    """Merge prices, and any currency and time zone, into the cluster's list and return it."""
-    from raftalloc.client.model.price_edits import merge_prices  # Slow to import.
-
-    added: list[Price] = [*given.rates, *given.token_rates]
-    return await edit_prices(
-        service,
-        lambda stored: merge_prices(stored, added, now_ms),
-        given.currency or None,
-        given.timezone,
-    )
 
 
 async def edit_prices(
@@ -70,10 +46,6 @@ async def rewrite_prices(
         request = analytics_pb2.SetPricesRequest(
             prices=rewrite(_mark_implied_dates(stored)), digest=stored.digest
         )
-        if not stored.HasField("implied_dates"):  # An older server would refuse the marks.
-            written: list[Price] = [*request.prices.rates, *request.prices.token_rates]
-            for price in written:
-                price.is_date_implied = False
         try:
             await service.set_prices(request)
         except RaftallocError as error:

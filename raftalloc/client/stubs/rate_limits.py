@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.newer_settings import require_known_settings
-from raftalloc.core.model.throttling.throttle import NO_LIMIT_DIGEST
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.core.model.quantities import NO_LIMIT_DIGEST
+from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from raftalloc.client.model.limit_edits import LimitEdit
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
 
 ATTEMPTS_MAX: Final = 32
 """An attempt fails only because another change succeeded, so this many simultaneous ones all do."""
-_UNKNOWN_DIGEST: Final = f"field {throttle_pb2.SetLimitRequest.DIGEST_FIELD_NUMBER}"
-"""The field of the error with which servers up to 0.11.0 refuse a digest."""
 
 
 async def edit_limit(service: ThrottleService, edit: LimitEdit) -> throttle_pb2.SetLimitResponse:
@@ -29,10 +27,6 @@ async def edit_limit(service: ThrottleService, edit: LimitEdit) -> throttle_pb2.
         request = throttle_pb2.SetLimitRequest(limit=edit.apply(limit), digest=stored.digest)
         try:
             return await service.set_limit(request)
-        except InvalidRequest as error:
-            if error.field != _UNKNOWN_DIGEST:
-                raise
-            return await service.set_limit(throttle_pb2.SetLimitRequest(limit=request.limit))
         except Rejected as error:
             attempts += 1
             if error.code != "RATE_LIMIT_CHANGED" or attempts == ATTEMPTS_MAX:

@@ -55,6 +55,8 @@ GPU_COLUMN: Final = BASE_KINDS.index(GPU)
 DEVICE_UNITS: Final = 1000
 """Canonical units of one GPU device."""
 
+NO_LIMIT_DIGEST: Final = "absent"
+"""The digest with which an edit expects that a rate limit does not exist yet."""
 KINDS_MAX: Final = 64
 """Maximum columns in the capacity matrix."""
 KINDS_PER_REQUEST_MAX: Final = 8

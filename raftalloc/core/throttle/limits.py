@@ -12,11 +12,11 @@ from hashlib import blake2b
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.quantities import NO_LIMIT_DIGEST
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttling.throttle import (
     LIMITS_MAX,
-    NO_LIMIT_DIGEST,
     WHOLE_PROVIDER,
     DeleteRateLimit,
     ResumeProvider,

@@ -15,6 +15,7 @@ from raftalloc.integrations.llm.recent import Recent
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+_SKIPS: Final = 9
 _INVALID_STATUSES: Final = (400, 422)
 _LINE_BYTES_MAX: Final = 64 << 10
 _USAGE: Final = re.compile(rb'"usage"\s*:\s*\{')
@@ -46,22 +47,28 @@ def is_signed(headers: Mapping[str, str]) -> bool:
 
 
 class UsageSupport:
-    """Learns which endpoints take the option, since a rejection need not name it."""
+    """Spares an endpoint that has never accepted the option most of the requests that it would reject."""
 
     def __init__(self) -> None:
         self._accepts: Recent[bool] = Recent()
+        self._skips_left: Recent[int] = Recent()
 
-    def is_lacking(self, endpoint: str) -> bool:
-        return self._accepts.get(endpoint) is False
+    def should_skip(self, endpoint: str) -> bool:
+        """Check whether to leave the option out of this call. One rejection may be that call's alone."""
+        skips_left = self._skips_left.get(endpoint)
+        if skips_left:
+            self._skips_left.put(endpoint, skips_left - 1)
+        return bool(skips_left)
 
     def needs_resend(self, endpoint: str, status: int) -> bool:
         """Note the status of a request with the option, and check whether to send the original."""
         if 200 <= status < 300:
             self._accepts.put(endpoint, True)
-        return status in _INVALID_STATUSES and not self._accepts.get(endpoint)
+        return status in _INVALID_STATUSES  # A rejection need not name the option.
 
     def on_served_without(self, endpoint: str) -> None:
-        self._accepts.put(endpoint, False)
+        if not self._accepts.get(endpoint):
+            self._skips_left.put(endpoint, _SKIPS)
 
 
 class UsageFilter:

@@ -215,7 +215,7 @@ class _MeteredTransport:
             return None
         key = f"{url.host} {url.port} {url.path} {model_name(url.path, body)}"
         # A top-level `usage` is how a caller of OpenRouter asks for the usage event.
-        if "usage" in body or self.meter.usage_support.is_lacking(key):
+        if "usage" in body or self.meter.usage_support.should_skip(key):
             return None
         content = stream_usage.ask_for_usage(url.path, body)
         if not content:

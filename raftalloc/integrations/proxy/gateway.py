@@ -133,7 +133,7 @@ class Gateway:
             if not (body.plan and body.with_usage):
                 return await self._attempt(request, body.plan, content)
             model = f"{principal} {route.upstream.name} {body.plan.model}"
-            if not self._usage_support.is_lacking(model):
+            if not self._usage_support.should_skip(model):
                 relay = await self._attempt(request, body.plan, body.with_usage, hides_usage=True)
                 if not self._usage_support.needs_resend(model, relay.status):
                     return relay

@@ -229,3 +229,12 @@ def test_long_allocation_commits_only_its_part_of_its_last_period():
     harness.advance(25 * HOUR)
     assert code_of(harness.submit(allocate(cpu=2_000, duration_ms=15 * HOUR))) == "BUDGET_EXCEEDED"
     assert harness.submit(allocate(cpu=2_000, duration_ms=14 * HOUR)).status == GRANTED
+
+
+def test_commitments_of_the_next_period_refuse_only_work_that_reaches_it():
+    harness = Harness(node("n", cpu=8_000), set_quota("a", budgets={"cpu": "24h/day"}))
+    harness.advance(24 * HOUR - harness.now_ms - 2 * HOUR)
+    assert harness.submit(allocate(cpu=1_000, duration_ms=48 * HOUR)).status == GRANTED
+    assert harness.submit(allocate(cpu=1_000, duration_ms=2 * HOUR)).status == GRANTED
+    assert harness.submit(allocate(cpu=1_000)).status == GRANTED
+    assert code_of(harness.submit(allocate(cpu=1_000, duration_ms=3 * HOUR))) == "BUDGET_EXCEEDED"

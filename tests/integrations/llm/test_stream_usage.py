@@ -127,7 +127,7 @@ def test_rejection_that_a_hook_raises_is_retried(provider):
     assert "Yes." in read_raw(provider, rate_limited(inner, recording(SyncRateLimiter))).text
 
 
-def test_other_error_is_resent_only_until_the_option_has_been_accepted(provider, limiter):
+def test_other_error_is_resent_and_does_not_turn_the_option_off(provider, limiter):
     def fail():
         provider.script = lambda: error_reply(400, message="bad role")
         with pytest.raises(openai.BadRequestError, match="bad role"):
@@ -139,7 +139,16 @@ def test_other_error_is_resent_only_until_the_option_has_been_accepted(provider,
     assert read(provider, limiter) == [ANSWER]
     assert bills(limiter)[-1:] == EXACT
     fail()
-    assert provider.statuses == {400: 3, 200: 1}
+    assert provider.statuses == {400: 4, 200: 1}
+
+
+def test_one_rejection_of_the_option_does_not_turn_it_off_for_good(provider, limiter):
+    reject_option(provider)
+    assert read(provider, limiter) == [ANSWER]
+    provider.script = lambda: answer(provider)
+    for _ in range(10):
+        assert read(provider, limiter) == [ANSWER]
+    assert bills(limiter)[-1:] == EXACT
 
 
 @pytest.mark.parametrize(

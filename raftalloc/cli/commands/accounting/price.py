@@ -17,7 +17,6 @@ from raftalloc.cli.commands.accounting.usage import read_rates
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.price_edits import merge_prices
 from raftalloc.client.model.prices import (
     Price,
     build_price_list,
@@ -26,12 +25,13 @@ from raftalloc.client.model.prices import (
     to_price_list,
 )
 from raftalloc.client.model.usage import parse_rates
-from raftalloc.client.stubs.prices import edit_prices, read_change_time, rewrite_prices
+from raftalloc.client.stubs.prices import edit_prices, rewrite_prices
 from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.manager.price_edits import merge_prices, read_change_time
 from raftalloc.runtime.system import SystemClock
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.text import quote
@@ -103,7 +103,7 @@ def set_prices(
     for price in added:
         price.effective_ms = price.effective_ms or effective_ms
     before = analytics_pb2.PriceList()
-    now_ms = connection.call(lambda client: read_change_time(client.usage))
+    now_ms = connection.call(read_change_time)
 
     def rewrite(stored: analytics_pb2.PriceList) -> analytics_pb2.PriceList:
         before.CopyFrom(stored)
@@ -176,7 +176,7 @@ def import_prices(
         if currency.upper() not in LIST_CURRENCIES:
             problem = f"is {quote(currency)}, but list prices are in {source.CURRENCY}"
             raise InvalidRequest("currency", problem, "convert them and use `raftalloc price set`")
-        now_ms = await read_change_time(client.usage)
+        now_ms = await read_change_time(client)
         return await edit_prices(
             client.analytics, lambda stored: imported.merge_into(stored, now_ms), currency
         )

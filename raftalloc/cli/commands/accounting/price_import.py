@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.analytics_pb2 import TokenRate
-from raftalloc.client.model.price_edits import merge_prices, prices_in_force
 from raftalloc.client.model.prices import Price, price_key
 from raftalloc.core.model.accounting.costs import LIST, TOKEN_PRICES_MAX
 from raftalloc.core.model.quotas.periods import TOKENS
 from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.errors import InvalidRequest
+from raftalloc.manager.price_edits import merge_prices, prices_in_force
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -257,7 +257,6 @@ class LimitSpec:
         return next((rate.burst for rate in self.rates if rate.dimension == SLOTS), 0)
 
 
-NO_LIMIT_DIGEST: Final = "absent"
 NO_LIMIT_SPEC: Final = LimitSpec()
 
 

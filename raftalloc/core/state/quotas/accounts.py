@@ -108,12 +108,14 @@ class Account:
         return self.budget.total_unit_ms - self.spent_at(at_ms)
 
     def uncommitted_at(self, at_ms: int) -> int:
-        """Return the unit-ms that new work may commit, in this period and in every later one."""
+        """Return the unit-ms that new work may commit in this period."""
         assert self.commitments is not None
-        later = self.budget.total_unit_ms * self._scale - self.commitments.in_later_period(
-            self.ends_ms
-        )
-        return min(self._scaled_uncommitted(self.commitments, at_ms), later) // self._scale
+        return self._scaled_uncommitted(self.commitments, at_ms) // self._scale
+
+    def uncommitted_later(self) -> int:
+        """Return the unit-ms that new work may commit in every later period."""
+        committed = self.commitments.in_later_period(self.ends_ms) if self.commitments else 0
+        return (self.budget.total_unit_ms * self._scale - committed) // self._scale
 
     def sustains_commitments(self, at_ms: int) -> bool:
         """Return whether the allocations that have an end could go on for ever."""

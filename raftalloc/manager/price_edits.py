@@ -3,20 +3,38 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from raftalloc.api.v1.analytics_pb2 import TokenRate
+from raftalloc.api.v1.analytics_pb2 import PriceList, TokenRate
 from raftalloc.client.model.prices import Price, price_key
+from raftalloc.client.stubs.prices import edit_prices
 from raftalloc.core.model.accounting import costs
 from raftalloc.core.model.accounting.billing import INPUT, OUTPUT, TOKEN_DIMENSIONS
 from raftalloc.core.model.accounting.pricing import PriceTable, price_class
 from raftalloc.core.model.quotas.periods import TOKENS
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from raftalloc.client.client import Client
+
 Key = tuple[str, ...]
+
+
+async def read_change_time(client: Client) -> int:
+    """Return the time from which a change applies: now, and after all usage that is recorded."""
+    recorded_ms = (await client.usage.utilization()).at_ms
+    return max(recorded_ms + 1, SystemClock().wall_ms())  # An idle cluster's clock lags.
+
+
+async def update_prices(client: Client, given: PriceList) -> None:
+    """Merge prices, and any currency and time zone, into the cluster's list."""
+    added: list[Price] = [*given.rates, *given.token_rates]
+    merge = partial(merge_prices, given=added, now_ms=await read_change_time(client))
+    await edit_prices(client.analytics, merge, given.currency or None, given.timezone)
 
 
 def merge_prices(stored: Sequence[Price], given: Sequence[Price], now_ms: int) -> list[Price]:
@@ -82,12 +100,8 @@ def _value(price: Price) -> tuple[int, int | str]:
 
 
 def _is_correction(price: Price, same_date: Price | None) -> bool:
-    """Check whether a backdated price does more than repeat an entry or amend one undated change."""
-    if _is_imported(price):
-        return False
-    return same_date is None or not (
-        same_date.is_date_implied or _value(same_date) == _value(price)
-    )
+    """Check whether a backdated price does more than amend one undated change."""
+    return not _is_imported(price) and not (same_date and same_date.is_date_implied)
 
 
 def _is_corrected(old: Price, correction: Price, now_ms: int) -> bool:

@@ -3,10 +3,10 @@
 import pytest
 
 from raftalloc.cli.commands.accounting.price_import import ImportedPrices
-from raftalloc.client.model.price_edits import merge_prices
 from raftalloc.client.model.prices import build_price_list, to_price_list
 from raftalloc.core.model.accounting.pricing import PriceTable
 from raftalloc.errors import InvalidRequest
+from raftalloc.manager.price_edits import merge_prices
 from raftalloc.server.convert.costs import parse_price_list
 
 WEEK_MS = 7 * 86_400_000
@@ -66,7 +66,7 @@ def test_a_past_date_corrects_an_undated_change_and_keeps_the_dated_ones():
 
 @pytest.mark.parametrize(
     ("price", "at_ms", "expected"),
-    [(3, WEEK_MS, [3]), (2, WEEK_MS, [2, 20, 30]), (4, NOW_MS, [2, 4, 30])],
+    [(3, WEEK_MS, [3]), (2, WEEK_MS, [2]), (4, NOW_MS, [2, 4, 30])],
 )
 def test_a_correction_at_the_date_of_an_entry(price, at_ms, expected):
     stored = merge_prices(prices({"cpu": 2}, WEEK_MS), prices({"cpu": 20}), NOW_MS)
