@@ -28,7 +28,6 @@ from raftalloc.base.small_files import replace_file
 from raftalloc.base.sockets import find_bind_error
 from raftalloc.cli.replicas.directory import (
     create_ignored_directory,
-    create_token_file,
     lock_directory,
 )
 from raftalloc.cli.replicas.generated_config import render_config
@@ -48,6 +47,7 @@ from raftalloc.config.clusters import (
 from raftalloc.config.metrics_token import TOKEN_FILE
 from raftalloc.config.user import ClusterRecord
 from raftalloc.errors import ConfigError, RaftallocError, Unavailable
+from raftalloc.runtime.system import SystemRng
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
@@ -233,7 +233,7 @@ class LocalCluster:
         create_ignored_directory(self.directory)
         self.ensure_certificates()
         # The shipped Prometheus configuration needs the file, even if the replicas do not.
-        create_token_file(self.directory / TOKEN_FILE)
+        _create_token_file(self.directory / TOKEN_FILE)
         if to_start:
             self.started_data_dir = os.path.abspath(self.config.storage.data_dir)
         try:
@@ -490,3 +490,10 @@ class LocalCluster:
         config = Path(self.config.path)
         record = RunFile(config, self.started_data_dir, self._processes, self.card_reporter)
         record.write(self.directory)
+
+
+def _create_token_file(path: Path) -> None:
+    """Write a random bearer token that only this user can read, unless there is one."""
+    if not path.exists():
+        create_ignored_directory(path.parent, mode=0o700)
+        replace_file(path, f"{SystemRng().token(32).hex()}\n".encode(), mode=0o600)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import OtherCluster
@@ -46,6 +46,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         async with Client(created.endpoints, tls=created.tls) as client:
             node = fleet_pb2.RegisterNodeRequest(node_id="n", capacity={"cpu": 64_000}, static=True)
             await client.fleet.register_node(node)
+            for principal in ("alice", "bob", "carol", *created.replica_ids):
+                binding = access_pb2.Binding(principal=principal, role="agent")
+                await client.access.bind(access_pb2.BindRequest(binding=binding))
         await created.close()
 
     try:

@@ -27,6 +27,11 @@ def load_expected(release):
         for period in row.get("periods", ()):
             if not period["end_ms"]:
                 del period["billed_ms"]  # It grows while the allocation is live.
+    # The unchosen default role is now `none`, and every binding is strict.
+    access = expected["queries"]["auth list"]
+    access["default_role"] = "none"
+    for binding in access["bindings"]:
+        binding["strict"] = True
     return expected
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftalloc.cli.replicas.ports import free_ports
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.security.key_files import create_key_file
 from tests.compat.deployment import Deployment
 from tests.compat.surface import differences
@@ -62,7 +63,7 @@ def test_released_data_directory_can_be_encrypted(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_released_data_directory_restores_and_keeps_its_rules(tmp_path):
+def test_released_data_directory_restores_on_the_newest_rules(tmp_path):
     deployment = Deployment(tmp_path, free_ports(3), "restored")
     restored = deployment.offline(f"restore '{FIXTURES}/data/n1' -c cluster.toml")
     assert restored["index"] == EXPECTED["log verify"]["last_index"]
@@ -71,7 +72,7 @@ def test_released_data_directory_restores_and_keeps_its_rules(tmp_path):
         deployment.online("submit cpu=1 --agent new_1")
         (status,) = deployment.online("status")["replicas"].values()
     assert list(differences(EXPECTED["queries"], results)) == []
-    assert status["rules_version"] == 1
+    assert status["rules_version"] == RULES_VERSION
     assert int(status["grants_total"]) == restored["restore_index"] + 1
 
 

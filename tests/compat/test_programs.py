@@ -46,10 +46,10 @@ FORMS = {
     "requires_context_manager": HELD_THEN_RELEASED,
     "requires_async_context_manager": HELD_THEN_RELEASED,
     "requires_iterator": HELD_THEN_RELEASED,
-    "requires_two_iterators": [["1", "1"]],
+    "requires_two_iterators": "Rejected",
     "requires_stream": HELD_THEN_RELEASED,
     "requires_file": 0,
-    "requires_bare_futures": [True, True],
+    "requires_bare_futures": "Rejected",
     "requires_tasks": "in turn",
     "requires_task_arguments": [[0], [], []],
     "requires_cloudpickle": [4, 9],
@@ -80,15 +80,20 @@ ALLOCATORS = {
 }
 
 _IGNORED_CLIENT = (1, "the methods ignored the program's own `client`")
+_WITHOUT_GRANT = {
+    "requires_two_iterators": ([["1", "1"]], "the first iterator continued without its grant"),
+    "requires_bare_futures": ([True, True], "the first future lost its grant to the next call"),
+}
 DIFFERENCES = {
     "0.10.0": {
+        **_WITHOUT_GRANT,
         "status_script": ("renewed", "listing renewed a lease at once if that was due"),
         "client_patched": _IGNORED_CLIENT,
         "client_patched_blocking": _IGNORED_CLIENT,
         "client_overridden": _IGNORED_CLIENT,
         "hold_short_lease": ("LEASE_EXPIRED", "the client waited 12 seconds for a hung replica"),
     },
-    "0.11.0": {},
+    "0.11.0": _WITHOUT_GRANT,
 }
 """By release and program, the result in that release and its reason."""
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.base.small_files import GITIGNORE, IGNORE_ALL, replace_file
 from raftalloc.cli import output
-from raftalloc.runtime.system import SystemRng
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -24,13 +23,6 @@ def create_ignored_directory(directory: Path, *, mode: int = 0o777) -> None:
     directory.mkdir(mode, parents=True, exist_ok=True)
     if not any(directory.iterdir()):
         replace_file(directory / GITIGNORE, IGNORE_ALL)
-
-
-def create_token_file(path: Path) -> None:
-    """Write a random bearer token that only this user can read, unless there is one."""
-    if not path.exists():
-        create_ignored_directory(path.parent, mode=0o700)
-        replace_file(path, f"{SystemRng().token(32).hex()}\n".encode(), mode=0o600)
 
 
 @asynccontextmanager

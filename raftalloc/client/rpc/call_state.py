@@ -18,7 +18,7 @@ OUTAGE_CONFIRM_S: Final = 1.0
 
 
 class Effect(Enum):
-    """What a call's attempts may have done to the cluster, until a response settles it."""
+    """The possible effect of a call's attempts on the cluster, until a response settles it."""
 
     NONE = auto()
     """Nothing was sent, or every attempt was refused."""

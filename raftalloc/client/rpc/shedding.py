@@ -33,7 +33,7 @@ class Shed(Exception):
 
 
 class Shedding:
-    """What a client has learned from the attempts that were shed."""
+    """A client's estimate of overload, from the attempts that were shed."""
 
     def __init__(self, attempt_timeout: float) -> None:
         self._attempt_timeout = attempt_timeout

@@ -249,7 +249,7 @@ class LimiterState:
         ):
             self._refusal = None  # A refund may be enough for the next call.
 
-        # An expired probe without a result must not give back the place of its successor.
+        # An expired probe without a result must not release the place of its successor.
         ends_probe = source.probe_number == self._probe_number or outcome in _PROBE_RESULTS
         is_urgent = source.probe_number > 0 and source.epoch == self._hold.epoch and ends_probe
         if is_urgent:

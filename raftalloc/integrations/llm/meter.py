@@ -56,7 +56,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What earlier calls have left behind.
+    """The records of earlier calls.
 
     Attributes:
         unfinished: The background calls whose usage is still to come.

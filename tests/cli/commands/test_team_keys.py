@@ -35,7 +35,7 @@ def test_renewal_changes_no_setting_and_keeps_the_priority_ceiling(cli, replica)
     ("budget", "after"),
     [
         ("cost=600/month", "20/day,preempt 600/month 9/5h"),
-        ("cost=30/day", "30/day 500/month 9/5h"),
+        ("cost=30/day", "30/day,preempt 500/month 9/5h"),
         ("cost=4/1h", "20/day,preempt 500/month 9/5h 4/1h"),
         ("cost=none", "none"),
     ],
@@ -66,6 +66,6 @@ def test_a_role_that_cannot_read_bindings_makes_keys(cli, replica, monkeypatch):
 
 @pytest.mark.parametrize("verb", ["set", "update"])
 @pytest.mark.parametrize("flag", ["--budget", "--workflow-budget"])
-def test_quota_commands_report_a_period_that_they_drop(cli, replica, verb, flag):
+def test_quota_commands_keep_the_periods_that_they_do_not_name(cli, replica, verb, flag):
     cli(f"quota set lab {flag} cost=20/day {flag} cost=500/month")
-    assert "budget cost=20/day" in cli(f"quota {verb} lab {flag} cost=500/month").stdout
+    assert "budget cost: 20/day 600/month" in cli(f"quota {verb} lab {flag} cost=600/month").stdout

@@ -54,7 +54,7 @@ def start_all(site, count):
 )
 def test_next_pod_of_a_sweep_obeys(site, restriction):
     node = site.add_node()
-    cli(site.system, f"quota set {site.namespace} --budget cpu=100h/day")
+    cli(site.system, f"quota set {site.namespace} --budget cpu=100h/day,refuse")
     queue_job(site, "sweep", 2, completions=20, pod={"cpu": 4})
     first, second = start_all(site, 2)
     time.sleep(0.2)  # The two pods spend more than a CPU second.

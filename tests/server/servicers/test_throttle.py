@@ -198,7 +198,7 @@ def test_a_sleeper_repeats_its_token_request_without_an_entry_and_is_dropped_whe
 def test_a_token_request_that_counts_no_running_calls_cannot_evade_a_concurrency_limit(serve):
     async def scenario(transport):
         await call(transport, "SetLimit", limit={"name": "llm", "concurrency": 2})
-        with pytest.raises(InvalidRequest, match="upgrade the client"):
+        with pytest.raises(InvalidRequest, match="running: is required"):
             await call(transport, "Draw", **DRAW, need={"requests": 1})
         for field, settings in (
             ("concurrency", {"concurrency": -1}),

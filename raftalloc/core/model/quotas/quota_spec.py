@@ -168,7 +168,7 @@ class QuotaNode:
 
 @dataclass(frozen=True, slots=True)
 class EarlierSpending:
-    """What a quota's subtree spent in a new budget's period before the budget existed.
+    """The spending of a quota's subtree in a new budget's period before the budget existed.
 
     Attributes:
         amount: Unit-seconds.

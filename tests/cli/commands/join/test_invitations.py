@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.cli import default_agent
 from raftalloc.cli.output import Exit
 from raftalloc.config.invitation import read_invitation
 from raftalloc.config.user import user_directory
@@ -86,26 +85,6 @@ def test_invited_users_have_their_own_default_agents(admin, user):
     user(f"release {held['id']} --agent cli")
     assert admin("submit cpu=1")["granted"]["allocations"][0]["agent_id"] == "cli"
     admin("node remove seats --force")
-
-
-def test_default_agent_covers_the_users_work_from_before_the_upgrade(admin, user, monkeypatch):
-    admin("node register desks cpu=8")
-    admin("quota set speech cpu=4")
-    admin("invite sam --role agent --scope speech")
-    admin("submit cpu=1 --type speech")
-    user("connect sam.invite")
-    with monkeypatch.context() as patch:
-        patch.setattr(default_agent, "default_agent_of", lambda _: "cli")
-        (old,) = user("submit cpu=1 --key nightly")["granted"]["allocations"]
-    assert user("submit cpu=1 --key nightly")["granted"]["allocations"][0]["id"] == old["id"]
-    user("submit cpu=2 --key nightly", Exit.FAILURE)
-    user("submit cpu=1")
-    listed = user("allocation list --agent cli")["allocations"]
-    assert [each["agent_id"] for each in listed] == ["cli", "cli-sam"]
-    user("allocation release --agent cli")
-    left = admin("allocation list --type speech")["allocations"]
-    assert [each["principal"] for each in left] == ["local"]
-    admin("node remove desks --force")
 
 
 def test_secrets_are_private_whatever_the_umask(admin, user):
