@@ -57,7 +57,8 @@ class InProcessCluster:
 
 
 def cluster_config(path: Path, ports: Sequence[int], extra: str = "") -> Config:
-    text = '[cluster]\nid = "t"\n[storage]\nevent_store = "inline"\n[tls]\nmode = "off"\n'
+    text = '[cluster]\nid = "t"\n[tls]\nmode = "off"\n'
+    text += '[storage]\nevent_store = "inline"\nretention_days = 7\n'
     text += f"[limits]\nmessage_bytes = {MESSAGE_BYTES}\n"
     for row in range(3):
         text += f"[replicas.n{row}]\n"

@@ -28,7 +28,7 @@ class PastClock(SystemClock):
 
 @asynccontextmanager
 async def opened(directory, days_ago: int = 0, **environment: str):
-    config = embedded_config(directory, environment)
+    config = embedded_config(directory, {"RAFTALLOC_STORAGE_RETENTION_DAYS": "7", **environment})
     replica = await open_embedded(directory, config=config, clock=PastClock(days_ago))
     try:
         async with Client(transport=replica.transport, timeout=60) as client:

@@ -147,6 +147,8 @@ def test_busy_agents_make_the_calls_of_a_manager_that_waits_and_holds(run, tmp_p
                 await program
                 await until(lambda: ours["Release"])
                 agent.cancel()
+                # A manager also asks, once, whether this machine is a node.
+                assert len(real.pop("CanI")) == len(real.pop("Explain")) == 1
                 assert set(ours) == set(real)
 
     run(scenario())

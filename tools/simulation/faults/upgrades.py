@@ -34,5 +34,5 @@ def _is_raise_due(world: World) -> bool:
     return any(
         process.rules.due_switches(process.engine.state)
         for process in world.processes.values()
-        if process.proposer.is_active_leader and not process.engine.gate.is_paused
+        if process.raft.is_leader and not process.engine.gate.is_paused
     )
