@@ -14,6 +14,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 from enum import IntEnum
+from functools import cache
 from typing import Literal
 
 from raftalloc.core import work
@@ -116,10 +117,11 @@ class Deadlines:
         """
         if len(self._heap) <= 2 * self._compacted_size + 64:  # The 64 spares small heaps.
             return
+        current = cache(self._current)  # A busy subject has many stale entries.
         valid = dict.fromkeys(
             (at_ms, timer_type, subject)
             for at_ms, timer_type, subject in work.counted(self._heap, 2)
-            if self._current(timer_type, subject) == at_ms
+            if current(timer_type, subject) == at_ms
         )
         self._heap.clear()
         self._clock_sensitive_count = 0
