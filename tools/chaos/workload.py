@@ -75,6 +75,7 @@ class Workload:
         """Start the agents, readers and watchers, and wait for the first grants."""
         plan = self._plan
         await load.register(self.calls, self.admin, plan.nodes)
+        await self._bind_principals()
         for row, agent_id in enumerate(agent_ids(plan.agents)):
             self.spawn(self.agents.work(agent_id, plan.seed * 1_000_003 + row))
         self.spawn(self.agents.probe_steadily())
@@ -93,24 +94,9 @@ class Workload:
         self.scenarios.passes.clear()
 
     async def enable_features(self) -> None:
-        """Turn access control on and start the scenarios."""
-        make = self.calls.make
+        """Start the scenarios."""
         if self._plan.scenarios:
             await self.scenarios.prepare()
-        # Standing reservations need more than the role `agent`.
-        role = access_pb2.Role(
-            name="booker", permissions=[*BUILT_IN_ROLES["agent"], NON_PREEMPTIBLE]
-        )
-        await make(self.admin.access.set_role, access_pb2.SetRoleRequest(role=role))
-        for principal, quota in _SCOPES.items():
-            binding = access_pb2.Binding(
-                principal=principal, role=role.name, quota=quota, max_priority="PRIORITY_CRITICAL"
-            )
-            await make(self.admin.access.bind, access_pb2.BindRequest(binding=binding))
-        await make(
-            self.admin.access.set_default_role, access_pb2.SetDefaultRoleRequest(role="none")
-        )
-        if self._plan.scenarios:
             self._watch(TENANT, self._tenant)
             for name in PAUSE_SECONDS:
                 self.spawn(
@@ -155,6 +141,22 @@ class Workload:
         await _cancel(self._watchers)
         for client in (self.admin, self.fleet, self._tenant):
             await client.close()
+
+    async def _bind_principals(self) -> None:
+        make = self.calls.make
+        # Standing reservations need more than the role `agent`.
+        role = access_pb2.Role(
+            name="booker", permissions=[*BUILT_IN_ROLES["agent"], NON_PREEMPTIBLE]
+        )
+        await make(self.admin.access.set_role, access_pb2.SetRoleRequest(role=role))
+        for principal, quota in _SCOPES.items():
+            binding = access_pb2.Binding(
+                principal=principal, role=role.name, quota=quota, max_priority="PRIORITY_CRITICAL"
+            )
+            await make(self.admin.access.bind, access_pb2.BindRequest(binding=binding))
+        await make(
+            self.admin.access.set_default_role, access_pb2.SetDefaultRoleRequest(role="none")
+        )
 
     def _watch(self, name: str, client: Client) -> None:
         self._watchers.append(asyncio.create_task(self.observers.watch(name, client)))
