@@ -127,7 +127,9 @@ def test_budget_spending_equals_ledger_debits(seed: int):
         for name in names:
             accounts = state.budgets.by_row[state.quotas.row(name)]
             spent = {one.budget.kind: one.spent_at(end_ms) for one in accounts}
-            assert spent == {kind: debited[name, kind] - overlap[name, kind] for kind in KINDS}
+            expected = {kind: debited[name, kind] - overlap[name, kind] for kind in KINDS}
+            expected["api_quota"] += expected["api_quota.openai"]  # A budget covers the subtypes.
+            assert spent == expected
             assert any(spent.values()) or from_ms > START_MS
             if name != "org":
                 total = {kind: total[kind] + spent[kind] for kind in KINDS}

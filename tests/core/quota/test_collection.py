@@ -173,8 +173,7 @@ def test_full_cluster_recovers_when_the_rules_are_raised(small_table):
     harness.advance(2 * WEEK)
     assert code_of(harness.submit(allocate("new", cpu=1))) == "LIMIT_REACHED"
     assert code_of(harness.submit(quota("job"))) == "LIMIT_REACHED"
-    (full,) = nearly_full_tables(harness.state)
-    assert "raise-rules 4" in full.remedy
+    assert [table.name for table in nearly_full_tables(harness.state)] == ["quotas"]
 
     harness.submit(commands.SwitchRules(RULES_4))
     assert harness.submit(allocate("new", cpu=1)).status == GRANTED

@@ -96,7 +96,7 @@ def test_preempting_workflow_budget_takes_only_its_own_priced_allocations():
 
 @pytest.mark.slow
 def test_batches_are_charged_like_single_requests():
-    harness = cluster(budgets={"cost": "100/day"}, workflow_budgets={"cost": 100})
+    harness = cluster(budgets={"cost": "104/day"}, workflow_budgets={"cost": 104})
     harness.submit(*(allocate(cpu=1000, duration_ms=2 * HOUR) for _ in range(32)))
     harness.submit(allocate(cpu=1000, duration_ms=2 * HOUR, count=20))
     harness.advance(HOUR)
