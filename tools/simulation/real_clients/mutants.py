@@ -84,7 +84,7 @@ MUTANTS = {
     ),
     "late-reply-not-renewed": Mutant(
         "stale-entry",
-        37,
+        19,
         edit(late_grants._may_be_late, " or loop_time() - decision.leased_at > half_lease_s", ""),
     ),
     "release-leaves-replacement": Mutant(
@@ -98,7 +98,7 @@ MUTANTS = {
     ),
     "renewal-counts-from-reply": Mutant(
         "unwarned",
-        18,
+        20,
         edit(KeepAlive._run, "expires_at = sent_at + ttl_s", "expires_at = loop.time() + ttl_s"),
     ),
     "cancelled-waiter-stays": Mutant(
@@ -112,7 +112,7 @@ MUTANTS = {
     ),
     "lease-never-released": Mutant(
         "slow-cleanup",
-        0,
+        1,
         edit(
             AllocationTracker.release,
             "= await self._release(self.message)",
@@ -125,7 +125,7 @@ MUTANTS = {
     "listing-renews-at-once": Mutant(
         "overstay", 3, edit(Allocation._resume, "renews_from = renews_from", "renews_from = 0")
     ),
-    "replacement-outlasts-dead-holder": Mutant("overstay", 14, _keep_replacements_until_deadline),
+    "replacement-outlasts-dead-holder": Mutant("overstay", 55, _keep_replacements_until_deadline),
     "surge-ignores-lease": Mutant(
         "slow-renewal", 15, lambda: mock.patch.object(surge, "LEASE_SHARE", 100)
     ),
@@ -134,7 +134,7 @@ MUTANTS = {
     ),
     "known-end-without-asking": Mutant(
         "false-warning",
-        24,
+        47,
         edit(
             KnownEnd._keep_asking,
             "await self._ask()",
@@ -163,7 +163,7 @@ MUTANTS = {
     ),
     "retry-polls-rarely": Mutant(
         "slow-retry",
-        43,
+        4,
         edit(EarlierRequest._wait_for_end, "min(poll_interval_s, POLL_INTERVAL_S_MAX)", "5"),
     ),
     "loss-cancels-nothing": Mutant(

@@ -125,14 +125,13 @@ class Program:
             "resources": {"db_connections": 1},
         }
         call = self._open_call(Step("acquire", options), is_in_batch=False)
-        call.cancels_on_loss = True
+        request = ResourceRequest(**call.options)
         with suppress(Rejected, *_OUTAGE), self._ending_on_error([call]):
-            async with self._manager.acquire(ResourceRequest(**call.options)) as handle:
+            # It must outlast a restart of all replicas, so that its next renewal is checked.
+            async with self._manager.acquire(request, cancel_on_loss=False) as handle:
                 self._enter(call, handle)
-                try:
-                    await asyncio.sleep(4 * self._lease_seconds)
-                finally:
-                    self._end(call)
+                await asyncio.sleep(4 * self._lease_seconds)
+                self._end(call)
 
     async def resume(self, agent_id: str) -> None:
         """Take over the grants of a dead agent, as after its restart."""
@@ -214,9 +213,8 @@ class Program:
         (call,) = calls
         options = dict(call.options)
         call.cancels_on_loss = not self._rng.happens(0.4)
-        if (
-            not call.cancels_on_loss
-        ):  # The oracles must also see a holder that goes on after a loss.
+        # The oracles must also see a holder that goes on after a loss.
+        if not call.cancels_on_loss:
             options["cancel_on_loss"] = False
         if self._rng.happens(0.4):
             call.notices = 0
