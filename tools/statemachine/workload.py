@@ -492,12 +492,14 @@ class Workload:
     def _resize_reservation(self, defined: ReservationDefined) -> c.Reserve:
         """Define a named reservation again, with another size or end."""
         same = templates.to_command(defined)
-        return replace(
+        resized = replace(
             same,
             demand=self.pick(same.demand, same.demand and self.demand()),
             nodes=self.pick(same.nodes, 1, 2) if "cpu" in dict(same.demand) else same.nodes,
             duration_ms=self.pick(same.duration_ms, self.period(), 2 * same.duration_ms),
         )
+        # A standing reservation has no start, and the API refuses a duration without one.
+        return resized if same.duration_ms else replace(resized, duration_ms=0)
 
     def reserve(self) -> c.Reserve:
         definitions = (each.event for each in self.state.templates.by_id.values())
