@@ -93,7 +93,8 @@ class FollowResponse(_message.Message):
     @_builtins.property
     def changed(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]:
         """The allocations that differ from `held` or have a replacement; possibly none. An ended one has
-        only `id`, `state`, `end_reason`, `ended_ms` and `replacement_id`. If only `id` is set, the
+        only `id`, `state`, `end_reason`, `ended_ms` and `replacement_id`, and after a recent termination
+        `terminated_by` and `termination_reason`. If only `id` is set, the
         caller has no such live allocation, and `Allocator.Get` gives the reason.
         """
 

@@ -1208,7 +1208,7 @@ class Allocation(_message.Message):
     replaces_id: _builtins.int
     """The ID of the allocation that is migrating to this one. Cleared when that allocation ends."""
     terminated_by: _builtins.str
-    """The operator who ended or cancelled it with Terminate. Set by Get."""
+    """The operator who ended or cancelled it with Terminate. Set by Get and Follow."""
     termination_reason: _builtins.str
     """The reason that this operator gave."""
     overtaken: _builtins.str

@@ -127,4 +127,6 @@ async def _renew(client: Client, member: types_pb2.Allocation) -> types_pb2.Allo
         ended = copy.copy(member)
         ended.state = ended.STATE_ENDED
         ended.end_reason = LEASE_EXPIRED if error.code == LEASE_EXPIRED else latest.end_reason
+        ended.terminated_by = latest.terminated_by
+        ended.termination_reason = latest.termination_reason
         return ended

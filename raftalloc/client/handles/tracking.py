@@ -24,6 +24,7 @@ from raftalloc.client.handles.cleanup import build_release_request, build_renew_
 from raftalloc.client.handles.keepalive import is_transient
 from raftalloc.client.handles.known_end import KnownEnd
 from raftalloc.client.handles.replacements import look_up, release_replacements
+from raftalloc.client.model.end_reasons import describe_end
 from raftalloc.client.rpc.long_polls import long_poll_backoff
 from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
@@ -472,4 +473,5 @@ def _loss_error(ended: types_pb2.Allocation, fallback: RaftallocError | None) ->
     if not reason:
         return fallback or Rejected("ALREADY_ENDED", f"allocation {ended.id} has already ended")
     numbers = {"ended_ms": ended.ended_ms}
-    return Rejected(reason, f"allocation {ended.id} has ended: {reason}", numbers=numbers)
+    message = f"allocation {ended.id} has ended: {describe_end(ended)}"
+    return Rejected(reason, message, numbers=numbers)

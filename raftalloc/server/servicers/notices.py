@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.multiplex import FOLLOWED_IDS_MAX, FOLLOWED_SESSIONS_MAX, WAITS_PER_CALL_MAX
 from raftalloc.api.v1 import notices_pb2, types_pb2
 from raftalloc.core import work
+from raftalloc.core.model.events import TERMINATED
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import read_allocation
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert.responses import allocation_to_proto
 from raftalloc.service.watch.changes import ChangeNotifier
+from raftalloc.service.watch.terminations import RecentTerminations
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -58,6 +60,7 @@ class NoticesServicer:
     ) -> None:
         self._engine = engine
         self._clock = clock
+        self._terminations = RecentTerminations(engine)
         self._changes = ChangeNotifier(engine, clock)
         self._read_barrier = read_barrier
         self._by_session: dict[tuple[str, int], _Follow] = {}
@@ -193,13 +196,16 @@ class NoticesServicer:
             if row >= 0:
                 response.changed.append(_describe(state, row))
             elif were_visible and (ended := views.tombstone(state, allocation_id)):
-                response.changed.add(
+                notice = response.changed.add(
                     id=allocation_id,
                     state=_ENDED,
                     end_reason=ended.reason,
                     ended_ms=ended.ended_ms,
                     replacement_id=ended.replacement,
                 )
+                if ended.reason == TERMINATED and (event := self._terminations.find(allocation_id)):
+                    notice.terminated_by = event.principal
+                    notice.termination_reason = event.reason
             else:
                 response.changed.add(id=allocation_id)
         return response

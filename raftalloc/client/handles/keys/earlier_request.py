@@ -21,6 +21,7 @@ from raftalloc.client.handles.keys.rejections import (
     outcome_stands,
 )
 from raftalloc.client.handles.pending import LEASE_EXPIRED, ever_queued_part
+from raftalloc.client.model.end_reasons import describe_end
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Forbidden, InvalidRequest
 
@@ -142,6 +143,6 @@ class EarlierRequest:
             return Refusal("ALREADY_ENDED", f"request {self.id} has already ended")
         first = ended[0]
         if first.end_reason not in ("CANCELLED", "DEADLINE"):
-            message = f"allocation {first.id} has already ended: {first.end_reason}"
+            message = f"allocation {first.id} has already ended: {describe_end(first)}"
             return Refusal("ALREADY_ENDED", message)
         return Refusal(first.end_reason, f"request {self.id} left the queue without a grant")

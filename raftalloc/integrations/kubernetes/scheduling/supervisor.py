@@ -23,6 +23,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.client.model.end_reasons import describe_end
 from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
@@ -363,7 +364,7 @@ class Supervisor:
             return await self._evict(
                 pod,
                 "Evicted",
-                f"Allocation {allocation.id} ended: {reason}",
+                f"Allocation {allocation.id} ended: {describe_end(allocation)}",
                 is_lost=reason in (NODE_REMOVED, NODE_LOST),
                 is_failure=reason == DURATION_ENDED and _has_run_out(pod, allocation),
             )

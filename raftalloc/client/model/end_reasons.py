@@ -1,0 +1,23 @@
+"""Tell a holder why its allocation or request ended."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.values.text import escape_invisible
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1 import types_pb2
+
+
+def describe_end(ended: types_pb2.Allocation) -> str:
+    """Return the end reason, with the operator and explanation of a termination."""
+    return ended.end_reason + describe_termination(ended)
+
+
+def describe_termination(ended: types_pb2.Allocation) -> str:
+    """Return a suffix such as ` by alice (disk swap)`, or "" if no operator ended it."""
+    if not ended.terminated_by:
+        return ""
+    reason = f" ({ended.termination_reason})" if ended.termination_reason else ""
+    return escape_invisible(f" by {ended.terminated_by}{reason}")
