@@ -211,7 +211,7 @@ function topBottleneck({ bottlenecks: [top, ...others] }) {
 function queueHead({ rows }) {
   if (!rows.length) return emptyQueue();
   return table(rows.slice(0, QUEUE_ROWS).map((row) => row.request), rowKey, [
-    ["ID", (request) => allocationLink(request.id)],
+    ["ID", (request) => allocationLink(request.id, request.state)],
     ["Agent", (request) => agentLink(request.agent_id)],
     ["Resources", demand],
     ["Waited", waited, "number"],

@@ -5,7 +5,7 @@ import { url } from "../router.js";
 import { queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { filterBox } from "../widgets/inputs.js";
-import { allocationLink, badge, empty, loaded, muted, noticeList, panel, quotaLink, stacked } from "../widgets/layout.js";
+import { allocationLink, allocationUrl, badge, empty, loaded, muted, noticeList, panel, quotaLink, stacked } from "../widgets/layout.js";
 import { RANGE_BASIS, agentLink, demand, estimatedStart, mainReason, waited } from "../widgets/requests.js";
 import { allHoldersLink, holderTable, queryShortages, shortageLine } from "../widgets/shortages.js";
 import { pager, table } from "../widgets/table.js";
@@ -64,11 +64,11 @@ function queueTable(rows, explanations, estimates) {
     const explanation = explanations.data?.[request.request_id];
     if (claim) return "Preempted work is ending to make room for it";
     if (!explanation) return muted(explanations.error?.message ?? "…");
-    return h("a.cause", { href: url("allocation", { id: request.id }), title: "Every cause, and what would admit it" }, mainReason(explanation));
+    return h("a.cause", { href: allocationUrl(request), title: "Every cause, and what would admit it" }, mainReason(explanation));
   };
   return table(rows, ({ request }) => request.id, [
     ["#", ({ request }) => muted(request.position), "number"],
-    ["Request", ({ request, standing }) => stacked(allocationLink(request.id), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
+    ["Request", ({ request, standing }) => stacked(allocationLink(request.id, request.state), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
     ["Agent, quota and resources", ({ request }) => [h("div", agentLink(request.agent_id)), h("span.chips", h("small", quotaLink(request.agent_type)), demand(request))], "demand"],
     ["Why it waits", why, "wide causes"],
     ["Waited", ({ request }) => waited(request), "number"],

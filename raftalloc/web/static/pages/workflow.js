@@ -36,7 +36,7 @@ export default {
     }
     const state = ["LIVE", "WAITING"].find((each) => rows.some((row) => row.state === each));
     const picture = (page) => workTimeline(page, use.data, now_ms);
-    const history = panel("Timeline", [rows.length ? workTable(rows, now_ms, picture) : picture([]), notes(warnings)], legend(COLORS));
+    const history = panel("Timeline", [rows.length ? workTable(rows, now_ms, picture) : picture([]), notes(warnings), h("p.footnote", "Waits for rate limits are not included.")], legend(COLORS));
     return {
       title: id,
       badges: hasJobs(rows) && badge(state ?? "ended"),
@@ -68,7 +68,7 @@ function tiles(rows, now, use, cost) {
     hasJobs(rows)
       ? [
           tile("Allocations", number(total((row) => row.granted_ms)), `${number(total((row) => row.preempted))} preempted`),
-          tile("Waited", duration(sum(rows, (row) => waitMs(row, now) * row.waiting_count)), `${number(total((row) => row.ended_ms && !row.granted_ms))} never started`),
+          tile("Waited", duration(sum(rows, (row) => waitMs(row, now) * row.waiting_count)), `${number(total((row) => row.ended_ms && !row.granted_ms))} never started; excludes waits for rate limits`),
         ]
       : rows.length > 0 && tile("Rejected", number(rows.length), "requests or calls"),
     tile("Tokens", use ? number(sum(use.groups, (row) => row.tokens)) : "–", use && count(sum(use.groups, (row) => row.counts.requests ?? 0), "request")),
@@ -83,7 +83,7 @@ function workTimeline(rows, use, now) {
     const isCutShort = row.preempted || row.state === "REJECTED";
     return {
       key,
-      label: h("span.holder", allocationLink(row.id), " ", agentLink(row.agent_id)),
+      label: h("span.holder", allocationLink(row.id, row.state), " ", agentLink(row.agent_id)),
       bars: [
         span(row.queued_ms, row.granted_ms || end, "borrowed", "Waiting"),
         span(row.granted_ms, end, "used", "Running"),
@@ -108,7 +108,7 @@ function workTimeline(rows, use, now) {
 export function workTable(rows, now, above) {
   const length = (measure) => (row) => (measure(row, now) ? elapsed(measure(row, now)) : muted("–"));
   const columns = [
-    hasJobs(rows) && ["ID", (row) => allocationLink(row.id) || muted("–")],
+    hasJobs(rows) && ["ID", (row) => allocationLink(row.id, row.state) || muted("–")],
     [hasJobs(rows) ? "Agent and node" : "Agent", (row) => stacked(agentLink(row.agent_id), nodeLink(row.node_id))],
     hasJobs(rows) && ["Resources", sizes],
     ["Submitted", (row) => timestamp(submitted(row))],

@@ -102,4 +102,7 @@ export const fullTime = (ms) => ms > 0 && [time(ms), " ", muted(`(${relative(ms)
 export const link = (page, params, text) => h("a.name", { href: url(page, params), title: text, class: text?.length > NAME_CHARS && "long" }, h("bdi", text));
 export const nodeLink = (id) => id && link("node", { id }, id);
 export const quotaLink = (name) => name && link("quota", { name }, name);
-export const allocationLink = (id) => id > 0 && link("allocation", { id }, String(id));
+// A request that has partly started shares its ID with its first member, so the state selects one.
+const allocationParams = (id, state) => ({ id, waiting: state === "WAITING" && 1 });
+export const allocationLink = (id, state) => id > 0 && link("allocation", allocationParams(id, state), String(id));
+export const allocationUrl = ({ id, state }) => url("allocation", allocationParams(id, state));

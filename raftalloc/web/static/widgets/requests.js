@@ -109,7 +109,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
     return stacked(moment(endMs), outage && h("span", { title: `The ${outage.cause} of ${outage.node_id}` }, outage.cause));
   };
   return (ofNode ? pagedTable : table)(allocations, rowKey, [
-    ["ID", (row) => allocationLink(row.id)],
+    ["ID", (row) => allocationLink(row.id, row.state)],
     ["State", (row) => badge(row.state)],
     ["Agent", (row) => stacked(agentLink(row.agent_id), workflowLink(row.workflow_id) || job(row))],
     ["Quota", (row) => quotaLink(row.agent_type)],
