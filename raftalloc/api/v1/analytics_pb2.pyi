@@ -899,6 +899,7 @@ class CostRequest(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     BY_FIELD_NUMBER: _builtins.int
+    THEN_BY_FIELD_NUMBER: _builtins.int
     MONTH_FIELD_NUMBER: _builtins.int
     TIMEZONE_FIELD_NUMBER: _builtins.int
     WORKFLOW_FIELD_NUMBER: _builtins.int
@@ -916,11 +917,15 @@ class CostRequest(_message.Message):
     quota: _builtins.str
     """If set, counts only the work in this quota's subtree."""
     by: _builtins.str
-    """The grouping: `team` (the default), `agent_type`, `agent`, `workflow`, `pool`, `kind` or `model`."""
+    """The grouping: `team` (the default), `agent_type`, `agent`, `workflow`, `pool`, `kind`, `model`
+    or `day`.
+    """
+    then_by: _builtins.str
+    """A second grouping. `agent` cannot be combined with `workflow`."""
     month: _builtins.str
     """A calendar month in place of `from_ms` and `until_ms`: `2026-11`, `this` or `last`."""
     timezone: _builtins.str
-    """The IANA time zone of `month` and `daily`. Defaults to the price list's, or else UTC."""
+    """The IANA time zone of `month` and of days. Defaults to the price list's, or else UTC."""
     workflow: _builtins.str
     """If set, counts only this workflow, without fleet costs or savings. `by` cannot be `agent`."""
     daily: _builtins.bool
@@ -946,6 +951,7 @@ class CostRequest(_message.Message):
         until_ms: _builtins.int = ...,
         quota: _builtins.str = ...,
         by: _builtins.str = ...,
+        then_by: _builtins.str = ...,
         month: _builtins.str = ...,
         timezone: _builtins.str = ...,
         workflow: _builtins.str = ...,
@@ -959,7 +965,7 @@ class CostRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agent_type", b"agent_type", "by", b"by", "daily", b"daily", "from_ms", b"from_ms", "line_step_ms", b"line_step_ms", "month", b"month", "pool", b"pool", "provider", b"provider", "quota", b"quota", "team", b"team", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agent_type", b"agent_type", "by", b"by", "daily", b"daily", "from_ms", b"from_ms", "line_step_ms", b"line_step_ms", "month", b"month", "pool", b"pool", "provider", b"provider", "quota", b"quota", "team", b"team", "then_by", b"then_by", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1015,7 +1021,7 @@ class CostResponse(_message.Message):
     def period(self) -> Global___AnalysisPeriod: ...
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupCost]:
-        """The most expensive first."""
+        """The most expensive first. With a grouping by day, in order of their names."""
 
     @_builtins.property
     def unpriced(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnpricedUsage]:
@@ -1289,6 +1295,7 @@ class GroupCost(_message.Message):
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     ESTIMATED_FIELD_NUMBER: _builtins.int
     DAILY_FIELD_NUMBER: _builtins.int
+    SUBGROUP_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     allocated: _builtins.float
     reserved: _builtins.float
@@ -1300,6 +1307,8 @@ class GroupCost(_message.Message):
     """Whether the group also has usage without a price."""
     estimated: _builtins.float
     """The part of `api` that rests on estimates, because the provider reported no usage."""
+    subgroup: _builtins.str
+    """The value of `then_by`, if the request has it."""
     @_builtins.property
     def daily(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The part of `total` on each day of `CostResponse.day_start_ms`."""
@@ -1315,10 +1324,11 @@ class GroupCost(_message.Message):
         incomplete: _builtins.bool = ...,
         estimated: _builtins.float = ...,
         daily: _abc.Iterable[_builtins.float] | None = ...,
+        subgroup: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "api", b"api", "daily", b"daily", "estimated", b"estimated", "group", b"group", "incomplete", b"incomplete", "reserved", b"reserved", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "api", b"api", "daily", b"daily", "estimated", b"estimated", "group", b"group", "incomplete", b"incomplete", "reserved", b"reserved", "subgroup", b"subgroup", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

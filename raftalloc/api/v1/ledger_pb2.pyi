@@ -31,9 +31,11 @@ class ReportRequest(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     RATES_FIELD_NUMBER: _builtins.int
     BILLING_FIELD_NUMBER: _builtins.int
+    THEN_BY_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
     by: _builtins.str
-    """The grouping: `team`, `agent_type`, `agent`, `workflow`, `node`, `kind` or `cause`. A team is
-    the quota at depth `level` of the quota tree.
+    """The grouping: `team`, `agent_type`, `agent`, `workflow`, `node`, `kind`, `cause` or `day`. A team
+    is the quota at depth `level` of the quota tree.
     """
     from_ms: _builtins.int
     """The start of the time range."""
@@ -47,6 +49,10 @@ class ReportRequest(_message.Message):
     most expensive remaining kind. With `max` and `max_gpu`, costs cannot be grouped by kind or
     node.
     """
+    then_by: _builtins.str
+    """A second grouping. Only one of the two can be `agent`, `workflow` or `node`."""
+    timezone: _builtins.str
+    """The IANA time zone of `day`. Defaults to the price list's, or else UTC."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rate]:
         """The prices. If empty, no costs are computed."""
@@ -60,10 +66,12 @@ class ReportRequest(_message.Message):
         level: _builtins.int | None = ...,
         rates: _abc.Iterable[Global___Rate] | None = ...,
         billing: _builtins.str = ...,
+        then_by: _builtins.str = ...,
+        timezone: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_level", b"_level", "level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_level", b"_level", "billing", b"billing", "by", b"by", "from_ms", b"from_ms", "level", b"level", "rates", b"rates", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_level", b"_level", "billing", b"billing", "by", b"by", "from_ms", b"from_ms", "level", b"level", "rates", b"rates", "then_by", b"then_by", "timezone", b"timezone", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__level: _TypeAlias = _typing.Literal["level"]  # noqa: Y015
     _WhichOneofArgType__level: _TypeAlias = _typing.Literal["_level", b"_level"]  # noqa: Y015
@@ -215,6 +223,7 @@ class ReportLine(_message.Message):
     UNIT_MS_FIELD_NUMBER: _builtins.int
     SCALE_FIELD_NUMBER: _builtins.int
     EXACT_UNIT_MS_FIELD_NUMBER: _builtins.int
+    SUBGROUP_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name. Empty for unattributed capacity. Groups beyond the first 10,000 are combined as
     `(others)`.
@@ -235,6 +244,8 @@ class ReportLine(_message.Message):
     """The usage in unit-milliseconds as a decimal integer, set only if `unit_seconds` had to be capped
     at 2^63 - 1.
     """
+    subgroup: _builtins.str
+    """The value of `then_by`, if the request has it."""
     def __init__(
         self,
         *,
@@ -246,10 +257,11 @@ class ReportLine(_message.Message):
         unit_ms: _builtins.int = ...,
         scale: _builtins.int = ...,
         exact_unit_ms: _builtins.str = ...,
+        subgroup: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_unit_ms", b"exact_unit_ms", "group", b"group", "kind", b"kind", "node_class", b"node_class", "scale", b"scale", "unit_ms", b"unit_ms", "unit_seconds", b"unit_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_unit_ms", b"exact_unit_ms", "group", b"group", "kind", b"kind", "node_class", b"node_class", "scale", b"scale", "subgroup", b"subgroup", "unit_ms", b"unit_ms", "unit_seconds", b"unit_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -265,6 +277,7 @@ class ReportCost(_message.Message):
     ACCOUNT_FIELD_NUMBER: _builtins.int
     MICROS_FIELD_NUMBER: _builtins.int
     EXACT_MICROS_FIELD_NUMBER: _builtins.int
+    SUBGROUP_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name. Empty for unattributed capacity. Groups beyond the first 10,000 are combined as
     `(others)`.
@@ -277,6 +290,8 @@ class ReportCost(_message.Message):
     """The cost in millionths of the currency unit, rounded half up once."""
     exact_micros: _builtins.str
     """The same as a decimal integer, set only if `micros` had to be capped at 2^63 - 1."""
+    subgroup: _builtins.str
+    """The value of `then_by`, if the request has it."""
     def __init__(
         self,
         *,
@@ -284,10 +299,11 @@ class ReportCost(_message.Message):
         account: _builtins.str = ...,
         micros: _builtins.int = ...,
         exact_micros: _builtins.str = ...,
+        subgroup: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_micros", b"exact_micros", "group", b"group", "micros", b"micros"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_micros", b"exact_micros", "group", b"group", "micros", b"micros", "subgroup", b"subgroup"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -354,6 +370,7 @@ class ApiUsage(_message.Message):
     DIMENSION_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     ESTIMATED_FIELD_NUMBER: _builtins.int
+    SUBGROUP_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name, in a usage report."""
     provider: _builtins.str
@@ -364,6 +381,8 @@ class ApiUsage(_message.Message):
     count: _builtins.int
     estimated: _builtins.int
     """The part of `count` that the provider did not report."""
+    subgroup: _builtins.str
+    """The value of `then_by`, if the request has it."""
     def __init__(
         self,
         *,
@@ -373,10 +392,11 @@ class ApiUsage(_message.Message):
         dimension: _builtins.str = ...,
         count: _builtins.int = ...,
         estimated: _builtins.int = ...,
+        subgroup: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dimension", b"dimension", "estimated", b"estimated", "group", b"group", "model", b"model", "provider", b"provider"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dimension", b"dimension", "estimated", b"estimated", "group", b"group", "model", b"model", "provider", b"provider", "subgroup", b"subgroup"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
