@@ -5,13 +5,15 @@ import asyncio
 import pytest
 
 from raftalloc.agent.offer import is_offered_by
-from raftalloc.api.v1 import audit_pb2, fleet_pb2, quotas_pb2
+from raftalloc.api.v1 import allocator_pb2, audit_pb2, fleet_pb2, quotas_pb2
 from raftalloc.cli.commands.fleet.node import _register
-from raftalloc.client.client import check_reachable
-from raftalloc.errors import Forbidden
+from raftalloc.client.client import Client, check_reachable
+from raftalloc.client.handles.cleanup import build_release_request
+from raftalloc.client.model.access import generate_token
+from raftalloc.errors import Forbidden, Rejected, Unauthenticated
 from raftalloc.server.transport.call_audit import CallAuditor
 from raftalloc.service.leader import call_log
-from tests.server.auth.support import apply, request, run, two_tenants
+from tests.server.auth.support import TokenTransport, apply, request, run, two_tenants
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 
@@ -37,6 +39,33 @@ def test_each_denied_attempt_names_its_quota(monkeypatch):
                 await asyncio.sleep(call_log.REPORT_SECONDS)
                 records = (await harness.admin.audit.read(denials)).records
         assert [record.name for record in records] == ["trading", "trading", "risk", "trading"]
+
+    run(scenario)
+
+
+def test_invalid_token_is_recorded_for_an_unknown_caller(monkeypatch):
+    records = []
+    monkeypatch.setattr(call_log.CallLog, "add", lambda _, principal, __: records.append(principal))
+
+    async def scenario(harness):
+        stranger = Client(transport=TokenTransport(harness.replica.transport, generate_token()))
+        with pytest.raises(Unauthenticated):
+            await stranger.fleet.list_nodes()
+        with pytest.raises(Forbidden):
+            await (await harness.as_principal("box", "node")).fleet.list_nodes()
+        assert records == ["(anonymous)", "box"]
+
+    run(scenario)
+
+
+def test_releasing_another_principals_work_advises_a_termination():
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        (held,) = (await risk.allocator.allocate(request("risk"))).granted.allocations
+        with pytest.raises(Rejected, match="belongs to principal risk") as refused:
+            await harness.admin.allocator.release(build_release_request(held))
+        assert "raftalloc allocation terminate ID --reason" in refused.value.remedy
+        assert (await risk.allocator.list(allocator_pb2.ListRequest())).allocations
 
     run(scenario)
 

@@ -15,6 +15,7 @@ from raftalloc.core.model.cluster import audit
 from raftalloc.core.model.cluster.audit import RecordCall
 from raftalloc.core.model.events import Refused
 from raftalloc.errors import RaftallocError, Unauthenticated
+from raftalloc.server.rpc import ANONYMOUS
 from raftalloc.values.text import escape_invisible
 
 if TYPE_CHECKING:
@@ -70,7 +71,9 @@ class CallAuditor:
         if others:
             detail += _clean(f"; its other targets include {', '.join(others)}")
         command = self._command(audit.DENIAL, rpc.name, audit.DENIED, detail=detail, target=target)
-        self._log.add(_clean(call.principal), command)
+        # Without a certificate or a valid token, `call.principal` is only the default.
+        is_anonymous = is_unknown and not (call.certificates or call.token_expires_ms)
+        self._log.add(ANONYMOUS if is_anonymous else _clean(call.principal), command)
 
     def count_ownership_denials(self, entry: AppliedEntry) -> None:
         """Count the state machine's denials, which are in the log already, on their proposer."""

@@ -113,6 +113,7 @@ def test_later_grants_are_followed_without_a_message(serve, messages):
         await terminate(served.admin, held)
         await until(lambda: held.lost)
         assert held.lost.code == "TERMINATED"
+        assert f"allocation {held.id} has ended: TERMINATED by local (test)" in str(held.lost)
         assert messages == ["Release", "Allocate"] * 3
 
     serve(scenario)

@@ -223,7 +223,7 @@ def timeline(
 ) -> None:
     """Print the waits, rejections, grants, preemptions and ends of a workflow or agent, in order.
 
-    With --json, prints one event per line.
+    Waits for rate limits are not included. With --json, prints one event per line.
     """
     if not (workflow or agent):
         raise InvalidRequest("workflow", "is required", "pass --workflow or --agent")
@@ -245,6 +245,7 @@ def timeline(
         suggest_audit_log(found.complete_from_ms)
     elif not found.events:
         output.print_line("no events match; names must be given in full", error=True)
+    output.print_line("note: waits for rate limits are not included", error=True)
 
 
 def _print_timeline(events: Sequence[events_pb2.Event]) -> None:

@@ -405,7 +405,7 @@ app.command("release")(release)
 def terminate(
     connection: Connection,
     allocation_id: AllocationId,
-    reason: Annotated[str, typer.Option(help="Explanation to record in the event log.")],
+    reason: Annotated[str, typer.Option(help="Explanation for the holder and the event log.")],
     pending_only: Annotated[
         bool,
         typer.Option("--pending-only", help="Cancel only the members that have not started."),
@@ -429,19 +429,29 @@ def cancel(
     request_id: Annotated[
         int | None, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")
     ] = None,
-    agent: Agent = "",
+    agent: Annotated[
+        str,
+        typer.Option(
+            "--agent",
+            "-a",
+            help="Cancel all pending requests of this agent. With an ID, names its owner.",
+        ),
+    ] = "",
     workflow: Annotated[
         str, typer.Option("--workflow", "-w", help="Cancel all pending requests of this workflow.")
     ] = "",
 ) -> None:
-    """Cancel a pending request, or those of a workflow, keeping any allocations already granted."""
+    """Cancel pending requests by ID or by filter, keeping any allocations already granted.
+
+    A request must match every filter passed (--agent, --workflow).
+    """
     if request_id and workflow:
         raise InvalidRequest("REQUEST", "cannot be combined with --workflow", "pass only one")
-    if workflow:
-        _cancel_workflow(connection, workflow, agent)
-        return
+    if not (request_id or agent or workflow):
+        raise InvalidRequest("REQUEST", "is missing", "pass a request ID, --agent or --workflow")
     if not request_id:
-        raise InvalidRequest("REQUEST", "is missing", "pass a request ID or --workflow")
+        _cancel_by_filter(connection, workflow, agent)
+        return
 
     async def call(client: Client) -> allocator_pb2.CancelResponse:
         holder = agent
@@ -456,7 +466,7 @@ def cancel(
     connection.show(response, lambda: output.print_line(message))
 
 
-def _cancel_workflow(connection: Connection, workflow: str, agent: str) -> None:
+def _cancel_by_filter(connection: Connection, workflow: str, agent: str) -> None:
     """Cancel every request that the caller may, and then raise the first failure."""
     query = allocator_pb2.ListRequest(
         agent_id=agent, workflow_id=workflow, state=types_pb2.Allocation.STATE_WAITING

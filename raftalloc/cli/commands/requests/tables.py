@@ -112,6 +112,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         (kind, str(allocation.id)),
         ("state", format_state(allocation)),
         ("agent", f"{allocation.agent_id} (type {allocation.agent_type})"),
+        ("principal", allocation.principal),
         ("workflow", allocation.workflow_id),
         ("labels", " ".join(f"{key}={value}" for key, value in sorted(allocation.labels.items()))),
         ("priority", format_priority(allocation)),

@@ -152,6 +152,7 @@ def test_timeline_joins_pages_in_order_and_says_what_is_missing(fake_cluster, ra
         result = raftalloc("events", "timeline", "-w", "w", "--limit", limit, "--json")
         assert [json.loads(line)["index"] for line in result.stdout.splitlines()] == indices
         assert note in result.stderr
+        assert "waits for rate limits are not included" in result.stderr
     assert "for 7" in raftalloc("events", "timeline", "-a", "a").stdout
     first, *_, last = fake_cluster.requests("Timeline")
     assert (first.workflow_id, last.agent_id) == ("w", "a")

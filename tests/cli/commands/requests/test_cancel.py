@@ -1,4 +1,4 @@
-"""`raftalloc allocation cancel --workflow` cancels every pending request of a workflow."""
+"""`raftalloc allocation cancel` cancels every pending request of a workflow or agent."""
 
 import json
 
@@ -20,6 +20,21 @@ def test_only_the_workflows_pending_requests_are_cancelled(cli):
     assert [each["workflow_id"] for each in left] == ["sweep", "other"]
 
 
+def test_only_the_agents_pending_requests_are_cancelled(cli):
+    cli("node register box cpu=1")
+    cli("submit cpu=1 -a ana")
+    for options in ("-a ana", "-a ana -w sweep", "-a bo"):
+        cli(f"submit cpu=1 --wait 1h {options}", exit_code=7)
+    assert cli("allocation cancel --agent ana").stdout == "2 cancelled\n"
+    left = json.loads(cli("allocation list --json").stdout)["allocations"]
+    assert [(each["agent_id"], each["state"]) for each in left] == [
+        ("ana", "LIVE"),
+        ("bo", "WAITING"),
+    ]
+    shown = cli(f"allocation show {left[0]['id']}").stdout
+    assert ["principal", "local"] in [line.split() for line in shown.splitlines()]
+
+
 @pytest.mark.parametrize(("code", "succeeds"), [("NOT_WAITING", True), ("WRONG_OWNER", False)])
 def test_rejection_does_not_stop_the_other_cancellations(fake_cluster, raftalloc, code, succeeds):
     def cancel(request):
@@ -36,7 +51,7 @@ def test_rejection_does_not_stop_the_other_cancellations(fake_cluster, raftalloc
     assert (result.exit_code == 0) == succeeds
 
 
-@pytest.mark.parametrize("words", [(), ("7", "-w", "sweep"), ("-w", "")])
+@pytest.mark.parametrize("words", [(), ("7", "-w", "sweep"), ("-w", ""), ("-a", "")])
 def test_ambiguous_selection_is_a_usage_error(words, fake_cluster, raftalloc):
     assert raftalloc("allocation", "cancel", *words).exit_code == Exit.USAGE
     assert fake_cluster.calls == []

@@ -88,8 +88,9 @@ SPECS: Final = (
                 PRINCIPAL,
                 "ID {id} belongs to principal {subject}",
                 (
-                    "set `RAFTALLOC_TLS_DIRECTORY` to that principal's certificate directory; "
-                    "`raftalloc certs issue --client NAME` issues a certificate"
+                    "only that principal can use or change it; an operator can end an allocation or "
+                    "reservation with `raftalloc allocation terminate ID --reason TEXT`, and a pending "
+                    "request by adding `--pending-only`"
                 ),
             ),
         ),
