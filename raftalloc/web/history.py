@@ -9,6 +9,7 @@ from raftalloc.client.model.audit import CSV_COLUMNS, AuditRecord
 from raftalloc.errors import InvalidRequest
 from raftalloc.runtime.system import SystemClock
 from raftalloc.web.arguments import parse_message, take_text
+from raftalloc.web.audit_details import display_json
 from raftalloc.web.encoding import encode_csv
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def resolve_start(arguments: Arguments, field: str) -> Arguments:
 
 
 async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditReadResponse:
-    """Return a page of records, newest first. A sparse filter can take several calls to fill it."""
+    """Return a page of records in display units, newest first. It can take several calls to fill."""
     cursor = take_text(arguments, "cursor")
     request = audit_pb2.AuditReadRequest(
         filter=_parse_filter(arguments), cursor=cursor, newest_first=True
@@ -53,6 +54,9 @@ async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditRea
         if not page.has_more or len(result.records) >= AUDIT_ROWS:
             break
         request.cursor = page.cursor
+    for record in result.records:
+        record.value_json = display_json(record.value_json)
+        record.previous_json = display_json(record.previous_json)
     return result
 
 

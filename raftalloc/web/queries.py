@@ -96,7 +96,7 @@ _QUERIES: Final = {
     "allocations": Query(rpc(lambda c: c.allocator.list, allocator_pb2.ListRequest)),
     "allocation": Query(rpc(lambda c: c.allocator.get, allocator_pb2.GetRequest)),
     "events": Query(rpc(lambda c: c.events.read, events_pb2.ReadRequest), DETAIL_SECONDS),
-    "history": _report(lambda c: c.events.history, events_pb2.HistoryRequest),
+    "ended": Query(workflows.list_ended, REPORT_SECONDS),
     "workflows": Query(workflows.list_workflows, REPORT_SECONDS),
     "work": Query(workflows.describe_work, DETAIL_SECONDS),
     "unstarted": Query(workflows.find_unstarted, REPORT_SECONDS),

@@ -27,8 +27,20 @@ if TYPE_CHECKING:
 
 ROWS_MAX: Final = 1_000
 TIMELINE_CALLS_MAX: Final = 4
+HISTORY_CALLS_MAX: Final = 4
 AGENTS_MAX: Final = 20
 _MEASURES: Final = ("grants", "allocations", "waiting", "preemptions", "rejections", "api_billed")
+_FOLLOW_UP_CODES: Final = frozenset(
+    (
+        rejections.ALREADY_ENDED, rejections.KIND_NOT_HELD, rejections.LEASE_EXPIRED,
+        rejections.NO_LEASE, rejections.NOT_MIGRATABLE, rejections.NOT_RESIZABLE,
+        rejections.NOT_WAITING, rejections.RATE_LIMIT_CHANGED, rejections.STALE_TOKEN,
+        rejections.UNKNOWN_ALLOCATION, rejections.UNKNOWN_RATE_LIMIT,
+    )
+)  # fmt: skip
+"""Rejections of commands on existing work or settings. `Refused` does not name its command."""
+_FOLLOW_UP_FIELDS: Final = ("amounts", "delegation_id", "extension_ms", "parent_token")
+"""The fields of extensions and delegations, which share their codes with requests."""
 
 
 @dataclass
@@ -101,7 +113,7 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
     events = _with_details(timeline.events)
     rows = [
         *_allocations(history.rows, events),
-        *(each for each in _unstarted(events) if each.ended_ms >= request.from_ms),
+        *(each for each in _unstarted(events) if _is_between(each, request.from_ms, request.to_ms)),
         *map(_waiting, pending.allocations),
     ]
     rows.sort(key=lambda each: (each.queued_ms or each.granted_ms or each.ended_ms, each.id))
@@ -115,6 +127,35 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
         if from_ms > request.from_ms:
             warnings.append(f"{missing} before {iso_time(from_ms)} are not shown")
     return {"rows": list(map(vars, rows)), "now_ms": history.to_ms, "warnings": warnings}
+
+
+async def list_ended(client: Client, arguments: Arguments) -> events_pb2.HistoryResponse:
+    """Return a page of the allocations that ended in a period, newest grant first.
+
+    The history also lists those that were live at the end of the period, and have ended since.
+    """
+    request = parse_message(resolve_start(arguments, "from_ms"), events_pb2.HistoryRequest)
+    request.ended_only = True
+    wanted = request.page_size or ROWS_MAX
+    rows: list[events_pb2.HistoryResponse.Row] = []
+    for _ in range(HISTORY_CALLS_MAX):
+        page = await client.events.history(request)
+        rows += [row for row in page.rows if not 0 < request.to_ms < row.ended_ms]
+        if len(rows) >= wanted or not page.next_page_before:
+            break
+        request.page_before = page.next_page_before
+        request.page_size = ROWS_MAX
+    # A page ends with a whole log entry.
+    lowest_index = rows[wanted - 1].index if len(rows) > wanted else 0
+    kept = [row for row in rows if row.index >= lowest_index]
+    if len(kept) < len(rows):
+        page.next_page_before = lowest_index
+    return events_pb2.HistoryResponse(
+        rows=kept,
+        next_page_before=page.next_page_before,
+        from_ms=page.from_ms,
+        complete_from_ms=page.complete_from_ms,
+    )
 
 
 async def find_unstarted(client: Client, arguments: Arguments) -> dict[str, object]:
@@ -138,10 +179,15 @@ async def find_unstarted(client: Client, arguments: Arguments) -> dict[str, obje
         page = await client.events.timeline(query)
         is_complete &= not page.next_page_before or page.complete_from_ms <= request.from_ms
         found = _unstarted(_with_details(page.events))
-        rows += [each for each in found if each.ended_ms >= request.from_ms]
+        rows += [each for each in found if _is_between(each, request.from_ms, request.until_ms)]
     rows.sort(key=lambda each: -each.ended_ms)
     warnings = [] if is_complete else ["some may be missing, because too much work matches"]
     return {"rows": list(map(vars, rows[:ROWS_MAX])), "warnings": warnings}
+
+
+def _is_between(work: Work, from_ms: int, to_ms: int) -> bool:
+    """Return whether work ended in a period. A `to_ms` of 0 means now."""
+    return from_ms <= work.ended_ms and not 0 < to_ms < work.ended_ms
 
 
 def _with_details(newest_first: Sequence[events_pb2.Event]) -> list[tuple[events_pb2.Event, Any]]:
@@ -222,7 +268,7 @@ def _unstarted(events: Sequence[tuple[events_pb2.Event, Any]]) -> Iterator[Work]
                 ended_ms=event.at_ms,
                 detail=reasons.get((event.index, event.subject), ""),
             )
-        elif event.type == "Refused":
+        elif event.type == "Refused" and _is_request(detail):
             rejection = rejections.Rejection(
                 detail["code"], detail["field"], detail["subject"], tuple(detail["numbers"].items())
             )
@@ -234,6 +280,13 @@ def _unstarted(events: Sequence[tuple[events_pb2.Event, Any]]) -> Iterator[Work]
                 ended_ms=event.at_ms,
                 detail=rejections.describe(rejection),
             )
+
+
+def _is_request(refused: dict[str, Any]) -> bool:
+    """Return whether a rejection is that of a request for resources or calls."""
+    if refused["code"] == rejections.WRONG_OWNER:
+        return bool(refused["field"] == "reservation_id")  # A draw from another's reservation.
+    return refused["code"] not in _FOLLOW_UP_CODES and refused["field"] not in _FOLLOW_UP_FIELDS
 
 
 def _waiting(request: types_pb2.Allocation) -> Work:

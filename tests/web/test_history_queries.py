@@ -91,6 +91,23 @@ def test_tenants_that_share_a_workflow_name_see_only_their_own_part(monkeypatch)
     run(scenario)
 
 
+def test_ended_allocations_are_paged_past_those_that_ended_later():
+    ends_ms = {9: 500, 8: 500, 7: 500, 6: 100, 5: 500, 4: 90, 3: 80}
+    rows = [events_pb2.HistoryResponse.Row(index=i, ended_ms=ms) for i, ms in ends_ms.items()]
+
+    async def history(query):
+        older = [row for row in rows if row.index < (query.page_before or 10)]
+        page = older[: query.page_size]
+        before = page[-1].index if len(page) < len(older) else 0
+        return events_pb2.HistoryResponse(rows=page, next_page_before=before)
+
+    client = SimpleNamespace(events=SimpleNamespace(history=history))
+    for before, indices, next_before in ((0, [6, 4], 4), (4, [3], 0)):
+        arguments = {"from_ms": 1, "to_ms": 100, "page_size": 2, "page_before": before}
+        page = asyncio.run(workflows.list_ended(client, arguments))
+        assert ([row.index for row in page.rows], page.next_page_before) == (indices, next_before)
+
+
 @pytest.mark.slow
 def test_token_series_add_up_to_the_totals(monkeypatch):
     monkeypatch.setattr(tokens, "SERIES_MAX", 2)

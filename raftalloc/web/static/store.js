@@ -27,6 +27,11 @@ export function queryAt(name, args = {}) {
   return query(name, route.at ? { ...args, at_time_ms: route.at } : args);
 }
 
+/** Returns the arguments of a period that ends at the selected time. `endField` names its end. */
+export function periodAt(last_ms, endField) {
+  return route.at ? { from_ms: Math.max(route.at - last_ms, 1), [endField]: route.at } : { last_ms };
+}
+
 /** Runs `view`, then drops the queries that it no longer uses and starts the new ones. */
 export function track(view) {
   [previousResults, results] = [results, new Map()];
@@ -82,7 +87,9 @@ async function load(result) {
   const now = Date.now();
   Object.assign(result, { request: null, error });
   if (error) {
-    result.dueAt = now + (error.transient ? RETRY_MS : 5 * RETRY_MS);
+    const retryMs = error.transient ? RETRY_MS : 5 * RETRY_MS;
+    // Each denial is recorded in the audit log, so only a new visit repeats the query.
+    result.dueAt = error.code === "Forbidden" ? Infinity : now + retryMs;
     if (!error.transient) Object.assign(result, { data: undefined, stale: false });
   } else {
     // Neither a past state nor a recorded decision can change.

@@ -3,7 +3,7 @@ import { DAY, amount, duration, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
-import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
+import { allocationLink, allocationUrl, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, workflowLink } from "../widgets/requests.js";
 
 // A wait without a limit is stored as ten years.
@@ -15,18 +15,21 @@ export default {
   title: "Allocation",
   parent: "allocations",
   hasHistory: true,
-  view({ id = "" }) {
-    const [result, allocation] = findAllocation(id);
+  view({ id = "", waiting }) {
+    const [requestResult, request] = findRequest(id);
+    // A link to a waiting request must not show its running member, not even while loading.
+    const showsRequest = waiting && (request || !requestResult.data);
+    const [result, allocation] = showsRequest ? [requestResult, request] : findAllocation(id);
     if (!allocation) {
       return { title: `Allocation ${id}`, content: panel("", loaded(result, () => empty("It was neither live nor waiting at this time."))) };
     }
     const isWaiting = allocation.state === "WAITING";
-    const explanation = (isWaiting ? queryAt : query)("explain", { request_id: allocation.id });
+    const explanation = queryExplanation(allocation);
     const explain = (answer) => (answer.decision ? decisionView(answer) : explanationView(answer));
     return {
       title: `${allocation.granted_ms ? "Allocation" : "Request"} ${id}`,
       badges: badge(allocation.state),
-      controls: [priorityAction(allocation), allocationAction(allocation)],
+      controls: [request && !isWaiting && h("a.button", { href: allocationUrl(request) }, "Waiting members"), priorityAction(allocation), allocationAction(allocation)],
       content: h("div.grid", panel("Details", details(allocation)), panel(isWaiting ? "Explanation" : "Decision", loaded(explanation, explain))),
     };
   },
@@ -42,10 +45,29 @@ export function findAllocation(id) {
   return [result, result.data?.allocations.find((each) => each.id === Number(id))];
 }
 
-/** Returns the terms of the request, from the event that queued or granted it. */
-function requestFacts({ id, index, granted_ms }) {
+/** Like `findAllocation`, for a waiting request. One that has partly started shares its ID with its first member. */
+export function findRequest(id) {
+  const result = queryAt("allocations", { request_id: id, state: "STATE_WAITING" });
+  return [result, result.data?.allocations.find((each) => each.id === Number(id))];
+}
+
+/** Returns the event that queued a request or granted an allocation. */
+function findEvent({ id, index, granted_ms }) {
   const filter = { subject: id, types: [granted_ms ? "Granted" : "Queued"] };
-  const [event] = query("events", { from_index: index, page_size: 1, filter }).data?.events ?? [];
+  return query("events", { from_index: index, page_size: 1, filter }).data?.events[0];
+}
+
+function queryExplanation(allocation) {
+  if (allocation.state === "WAITING") return queryAt("explain", { request_id: allocation.id });
+  const byId = query("explain", { request_id: allocation.id });
+  // While other members wait, the ID of the first one selects their request.
+  const grant = byId.data && !byId.data.decision && findEvent(allocation);
+  return grant ? query("explain", { event_index: grant.index, event_sequence: grant.sequence }) : byId;
+}
+
+/** Returns the terms of the request, from its event. */
+function requestFacts(allocation) {
+  const event = findEvent(allocation);
   if (!event) return [];
   const detail = JSON.parse(event.detail_json);
   const { gpu_models = [], constraints = [], terms = {} } = detail.wish ?? detail;

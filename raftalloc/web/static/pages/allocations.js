@@ -1,7 +1,6 @@
 import { isScoped } from "../access.js";
 import { count, time } from "../format.js";
-import { route } from "../router.js";
-import { query, queryAt } from "../store.js";
+import { periodAt, query, queryAt } from "../store.js";
 import { filterBox, filterChip, filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
 import { empty, loaded, notes, panel } from "../widgets/layout.js";
 import { allocationTable, endedTable } from "../widgets/requests.js";
@@ -46,10 +45,9 @@ function current(filters, state, page_after) {
 }
 
 function ended({ agent_type, ...filters }, last_ms, page_before) {
-  const period = route.at ? { from_ms: Math.max(route.at - last_ms, 0), to_ms: route.at } : { last_ms };
-  const result = query("history", { under: agent_type, ...filters, ...period, ended_only: true, page_size: PAGE_SIZE, page_before });
+  const result = query("ended", { under: agent_type, ...filters, ...periodAt(last_ms, "to_ms"), page_size: PAGE_SIZE, page_before });
   const list = ({ rows, next_page_before, from_ms, complete_from_ms }) => [
-    rows.length ? endedTable(rows) : empty("No matching allocation ended in this period."),
+    rows.length ? endedTable(rows) : empty(next_page_before ? "No allocation matches so far. The next page searches further back." : "No matching allocation ended in this period."),
     pager(next_page_before),
     complete_from_ms > from_ms && notes([`allocations that ended before ${time(complete_from_ms)} are no longer kept; if the cluster has an archive, \`raftalloc audit log\` lists their records`]),
   ];
@@ -58,8 +56,8 @@ function ended({ agent_type, ...filters }, last_ms, page_before) {
 
 function unstarted({ agent_id, workflow_id, search, under }, last_ms) {
   const title = "Latest rejected and withdrawn requests";
-  if (!agent_id) return search && unstartedPanel(title, query("unstarted", { last_ms, search, under }).data);
-  const { rows = [] } = query("work", { last_ms, agent_id, workflow_id }).data ?? {};
+  if (!agent_id) return search && unstartedPanel(title, query("unstarted", { ...periodAt(last_ms, "until_ms"), search, under }).data);
+  const { rows = [] } = query("work", { ...periodAt(last_ms, "to_ms"), agent_id, workflow_id }).data ?? {};
   return unstartedPanel(title, { rows: rows.filter((row) => row.ended_ms && !row.granted_ms).reverse() });
 }
 

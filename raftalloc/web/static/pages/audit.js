@@ -31,7 +31,8 @@ export default {
       summary: "Every change, with its principal and the previous value. The newest is first.",
       controls: FORMATS.map(([format, label]) => actionButton(label, reason, () => download(`raftalloc-audit.${format}`, { ...result.args, cursor: undefined, format }))),
       content: [
-        h(
+        // Each change of a filter would be denied and recorded again.
+        result.error?.code !== "Forbidden" && h(
           "div.controls",
           filterBox("principal", "Principal"),
           filterBox("name", "Object name or ID"),

@@ -66,6 +66,8 @@ function stoppedCallers(limits) {
   return [...lines, limits.some(({ stopped, stopped_count }) => stopped_count > stopped.length) && "More callers are stopped."];
 }
 
+const isExhausted = ({ available }) => available <= 0;
+
 function providerPanel([name, limits], use) {
   const { breaker, paused_until_ms, billing_error } = limits[0].provider;
   const isPaused = paused_until_ms > now();
@@ -76,6 +78,7 @@ function providerPanel([name, limits], use) {
     badge(`breaker ${breaker}`, { closed: "good", open: "bad" }[breaker] ?? "warn"),
     billing_error && badge("blocked", "bad"),
     isPaused && badge("paused", "warn"),
+    limits.some(({ buckets }) => buckets.some(isExhausted)) && badge("limit exhausted", "warn"),
     limits.some((each) => each.rejects_new_agents) && badge("too many agents", "warn"),
     failed > 0 && badge(`${count(failed, "failed call")} in the last hour`, "warn"),
   ];
@@ -107,7 +110,7 @@ function bucketTable(limits) {
     "div.even",
     table(rows, (_, position) => position, [
       ["Applies to", scope],
-      ["Dimension", ({ rate }) => rate.dimension],
+      ["Dimension", (row) => h("span.chips", row.rate.dimension, isExhausted(row) && badge("exhausted", "warn"))],
       ["Rate", refill],
       ["Available", ({ rate, available }) => meter(rate.burst, [[Math.max(available, 0), "used"]]), "meter-cell"],
       ["", ({ limit, rate, available }) => `${number(available)} of ${number(rate.burst)}${limit.each_agent ? " (lowest)" : ""}`, "number"],

@@ -20,7 +20,7 @@ export default {
     const [lengthMs, picker] = rangePicker(["6h", "24h", "7d", "14d"], "24h");
     const result = queryAt("reservations");
     const all = result.data ? group(result.data.reservations) : [];
-    const rows = all.filter(({ owner, windows }) => matches(q, owner.name, owner.workflow_id, owner.agent_type, owner.pool, owner.id, ...windows.map(({ id }) => id)));
+    const rows = all.filter(({ owner, windows }) => matches(q, owner.name, owner.workflow_id, owner.agent_type, owner.pool, ...[owner, ...windows].flatMap(reservationIds)));
     const atRisk = all.filter(isAtRisk).length;
     const nothing = all.length ? empty("No reservation matches.") : empty(isScoped() ? "You have no reservations." : "Nothing is reserved.", CREATE);
     const colors = legend([["used", "open"], ["reserved", "booked"], ["lost", "at risk"]]);
@@ -33,6 +33,9 @@ export default {
     };
   },
 };
+
+/** Returns a reservation's ID, and those of its parts on several nodes, which stand for it too. */
+export const reservationIds = (reservation) => [reservation, ...reservation.nodes].map(({ id }) => String(id));
 
 const hasRisk = (window) => Boolean(window.risk_reason) || window.state === "BROKEN";
 const unbooked = ({ owner }) => owner.template?.occurrences.filter((each) => !each.reservation_id) ?? [];
@@ -75,6 +78,14 @@ function schedule({ owner, windows }) {
   return template.on_workflow_start ? `when ${template.on_workflow_start} starts` : `when ${template.on_workflow_end} ends`;
 }
 
+/** A booked reservation has the total of its nodes. A series or condition has the amounts of one. */
+function amounts({ resources: amountsByKind, template, nodes }) {
+  if (!Object.keys(amountsByKind).length) return "whole nodes";
+  const isPerNode = template?.all_nodes || template?.nodes > 1;
+  const basis = isPerNode ? "per node" : nodes.length > 1 && "in total";
+  return h("span.chips", resources(amountsByKind), basis && muted(basis));
+}
+
 function reservationTable(rows, above) {
   const state = (row) => {
     const risky = row.windows.find(hasRisk);
@@ -82,6 +93,8 @@ function reservationTable(rows, above) {
     return stacked(badge(row.owner.state), cause && badge(`at risk: ${cause}`, "bad"));
   };
   const place = ({ owner }) => {
+    const { template } = owner;
+    if (template) return h("span.nowrap", template.all_nodes ? "all nodes that match" : `any ${count(template.nodes, "node")}`);
     if (owner.nodes.length > 1) return h("span.nowrap", count(owner.nodes.length, "node"));
     const suppliers = [...new Set([owner.node_id, ...Object.values(owner.suppliers).sort()])].filter(Boolean);
     return suppliers.length ? suppliers.map((id) => h("div", nodeLink(id))) : muted("–");
@@ -90,7 +103,7 @@ function reservationTable(rows, above) {
     ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name))],
     ["State", state],
     ["Workflow and quota", ({ owner }) => stacked(h("bdi.name", owner.workflow_id), !owner.maintenance && quotaLink(owner.agent_type))],
-    ["Resources", ({ owner }) => resources(owner.resources)],
+    ["Resources", ({ owner }) => amounts(owner)],
     ["When", schedule, "", ({ windows }) => windows[0]?.start_ms],
     ["Where", place],
     ["", ({ owner }) => reservationAction(owner), "actions"],
