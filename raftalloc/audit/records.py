@@ -21,7 +21,7 @@ from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, previ
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.cluster.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
 from raftalloc.core.model.commands import Origin
-from raftalloc.core.model.events import Refused, Renewed
+from raftalloc.core.model.events import Refused, Renewed, ReservationEnded, ReservationMade
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -39,9 +39,12 @@ LEADER_COMMANDS: Final = frozenset(
 """Commands that the leader proposes by itself, with the default origin."""
 _DEFAULT_PRINCIPAL: Final = Origin().principal
 _TARGET_FIELDS: Final = (
-    "allocation_id", "request_id", "delegation_id", "node_id", "name", "agent_id", "reservation_id",
+    "allocation_id", "request_id", "delegation_id", "node_id", "name", "changed_id", "agent_id",
+    "reservation_id",
 )  # fmt: skip
 """The command fields that can name the object of a rejection, best first."""
+_CANCELLING_COMMANDS: Final = ("CancelReservation", "Terminate")
+"""These name a reservation by the ID that its owner knows, which may not be that of its bookings."""
 _CHUNK: Final = 256
 """Events of a large block that are decoded at a time."""
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
@@ -126,8 +129,11 @@ def block_records(
         if kind not in wanted.kinds or wanted.principal not in ("", principal):
             yield None
             continue
-        name = commands.target(cause) if isinstance(event, Refused) else _name(event)
-        if wanted.name not in ("", name):
+        is_by_request = isinstance(event, Refused) or (
+            isinstance(event, ReservationEnded) and action in _CANCELLING_COMMANDS
+        )
+        name = commands.target(cause) if is_by_request else _name(event)
+        if wanted.name not in ("", name, *_reservation_ids(event, previous.get(sequence))):
             yield None
             continue
         yield AuditRecord(
@@ -234,7 +240,8 @@ def _select_columns(
 def _may_have_name(columns: RecordColumns, name: str) -> Any:
     """Return a mask, or one value for all rows, that keeps the records with this name."""
     name_fields = TREATMENTS[columns.layout.record_type].name_fields
-    if not name or len(name_fields) != 1:
+    has_several_ids = columns.layout.record_type in (ReservationMade, ReservationEnded)
+    if not name or len(name_fields) != 1 or has_several_ids:
         return True
     if columns.layout.field(name_fields[0]).type.is_string[0]:
         return columns.map_strings(name_fields[0], lambda text: int(text == name)) == 1
@@ -255,6 +262,15 @@ def _classify(event: Event, *, has_previous: bool) -> tuple[str, str]:
 def _name(event: Event) -> str:
     parts = [getattr(event, field) for field in TREATMENTS[type(event)].name_fields]
     return "/".join(str(part) for part in parts if part)
+
+
+def _reservation_ids(event: Event, before: Event | None) -> list[str]:
+    """Return every ID that stands for a booking that is made or ended."""
+    booking = before if isinstance(event, ReservationEnded) else event
+    if not isinstance(booking, ReservationMade):
+        return []
+    ids = booking.reservation_id, booking.group_id, booking.template_id
+    return [str(each) for each in ids if each]
 
 
 def _change(event: Event, before: Event | None, actor: str) -> tuple[str, str, str]:

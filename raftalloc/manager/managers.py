@@ -289,6 +289,7 @@ class SyncResourceManager:
     apply_config = _blocking(ResourceManager.apply_config)
     trigger_reservations = _blocking(ResourceManager.trigger_reservations)
     get_reservation = _blocking_reservation(ResourceManager.get_reservation)
+    update_reservation = _blocking_reservation(ResourceManager.update_reservation)
     reserve_resources = _blocking_reservation(ResourceManager.reserve_resources, books=True)
 
     def initialize(self) -> None:

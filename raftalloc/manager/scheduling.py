@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import (
@@ -19,16 +20,22 @@ from raftalloc.client.model.requests import (
     Priority,
     parse_priority,
 )
-from raftalloc.client.model.reservations import build_reserve_request
+from raftalloc.client.model.reservations import (
+    build_change_request,
+    build_reserve_request,
+    positive_ms,
+    with_lead_time,
+)
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.stubs.base import PAGE_SIZE
 from raftalloc.errors import Rejected
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.numbers import check_integer
-from raftalloc.values.quantities import Amount
+from raftalloc.values.quantities import Amount, parse_resources
 from raftalloc.values.times import (
     Duration,
     Timestamp,
+    to_epoch_ms,
 )
 
 if TYPE_CHECKING:
@@ -211,6 +218,41 @@ class SchedulingMixin(ManagerBase):
                     each.code,
                 )
         return reservation
+
+    async def update_reservation(
+        self,
+        reservation: int | str,
+        *,
+        resources: Mapping[str, Amount] | None = None,
+        start_time: Timestamp | None = None,
+        duration: Duration | None = None,
+        nodes: int | str | None = None,
+    ) -> Reservation:
+        """Change a reservation, which keeps its ID and the settings that you omit.
+
+        Args:
+            reservation: Its ID, name or "QUOTA/NAME".
+            resources: New amounts per node. Other kinds are kept, and 0 removes one.
+            start_time: Timestamp at which the window opens, or "now".
+            duration: Duration of the window, from its start.
+            nodes: Number of distinct nodes, or "all".
+
+        Raises:
+            Rejected: The change does not fit, and the reservation stays as it was.
+        """
+        now_ms = time.time_ns() // 10**6
+        start_ms = 0
+        if start_time is not None:
+            start_ms = to_epoch_ms(start_time, field="start_time", now_ms=now_ms)
+        request = build_change_request(
+            (await self.get_reservation(reservation))._message,
+            resources=parse_resources(resources, allow_zero=True) if resources else {},
+            start_ms=with_lead_time(start_ms, now_ms),
+            duration_ms=positive_ms(duration, "duration"),
+            nodes=nodes,
+        )
+        response = await self._client.reservations.reserve(request, as_written=True)
+        return Reservation(self._client, response.reservation)
 
     async def get_reservation(self, reservation: int | str) -> Reservation:
         """Return a reservation by ID or name. Use "QUOTA/NAME" if several quotas have the name.

@@ -56,7 +56,7 @@ _DURATION_HINT: Final = (
 )
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
+DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _DATE_LIKE: Final = re.compile(
     r"20[0-9]{2}(0[1-9]|1[0-2])?|(19|20)[0-9]{6}(T.*)?|[0-9]{4}[-/]?W.*|[0-9]{4}[-/].*|[0-9]{8}[T ][0-9].*"
 )
@@ -172,8 +172,8 @@ def is_relative_time(text: str) -> bool:
 def _parse_relative(text: str, field: str, now_ms: int, past: bool) -> int:
     if text.lower() == "now":
         return now_ms
-    if text.lower() in _DAYS_FROM_TODAY:
-        return max(0, now_ms // DAY_MS + _DAYS_FROM_TODAY[text.lower()]) * DAY_MS
+    if text.lower() in DAYS_FROM_TODAY:
+        return max(0, now_ms // DAY_MS + DAYS_FROM_TODAY[text.lower()]) * DAY_MS
     if match := re.fullmatch(r"(?:now ?)?-(.+)|(.+) ago", text, re.IGNORECASE):
         text = match[1] or match[2]
         past = True

@@ -1,4 +1,4 @@
-"""Load, preview and apply an edit to one quota.
+"""Load, preview and apply an edit to one quota, which may create it.
 
 The form is a flat table of texts, keyed like `weight` or `limits/cpu`. The page returns only the
 texts that changed, so the other settings are kept.
@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.budgets import Budget, budget_key, find_caps, format_budgets
+from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.model.removals import NONE
 from raftalloc.client.stubs.quotas import prepare_edit
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.core.model.quotas.periods import format_unit_seconds, is_token_kind
-from raftalloc.errors import Rejected
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.times import format_exact_duration
 from raftalloc.web.arguments import parse_message, take_text, take_texts
 
@@ -69,6 +70,8 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
 async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object]:
     """Return `(setting, before, after)` for each change, and the new bounds that usage exceeds."""
     request, before = await _prepare(client, arguments)
+    if before is None:
+        return {"changes": [row[1:] for row in diff_quotas(request, {})], "warnings": []}
     known = set(_find_excess(definition_from_usage(before, before.agent_type), before))
     return {
         "changes": [row[1:] for row in diff_quotas(request, {before.agent_type: before})],
@@ -111,9 +114,14 @@ async def apply_edit(client: Client, arguments: Arguments) -> quotas_pb2.ApplyQu
 
 async def _prepare(
     client: Client, arguments: Arguments
-) -> tuple[quotas_pb2.ApplyQuotasRequest, quotas_pb2.QuotaUsage]:
-    name = take_text(arguments, "name")
+) -> tuple[quotas_pb2.ApplyQuotasRequest, quotas_pb2.QuotaUsage | None]:
+    name = check_name(take_text(arguments, "name"), field="name")
     settings = _parse_form(take_texts(arguments, "changes"))
+    if arguments.pop("create", False):
+        quota, before = await prepare_edit(client.quotas, name, settings)
+        if before is not None and not before.implicit:
+            raise InvalidRequest("name", f"quota {name} already exists", "edit it on its own page")
+        return quotas_pb2.ApplyQuotasRequest(nodes=[quota]), before
     version = parse_message(arguments, quotas_pb2.QuotaNode).version
     quota, before = await prepare_edit(client.quotas, name, settings, create=False)
     if before is None or before.version != version:

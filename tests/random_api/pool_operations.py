@@ -140,6 +140,17 @@ async def reserve_nodes(world, rng):
     await reserve(world, rng, **rng.choice(kinds))
 
 
+@operation(fast_path=False)
+async def update_reservation(world, rng):
+    await reserve(world, rng, start_ms=await world.now_ms() + 600_000)
+    number = world.planned[-1].id
+    change = rng.choice([{"resources": {"cpu": 1}}, {"start_time": "+20m"}, {"duration": 1}])
+    try:
+        assert (await world.manager.update_reservation(number, **change)).id == number
+    finally:
+        await (await world.manager.get_reservation(number)).cancel()
+
+
 @operation(1, emits="SeriesExtended", fast_path=False)
 async def reserve_recurring(world, rng):
     cron, timezone = rng.choice(["* * * * *", "0 9 * * 1-5"]), rng.choice(["", "Europe/Berlin"])

@@ -40,6 +40,7 @@ from raftalloc.core.model.scheduling import placement_spec as placement
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.quota.collection import UNUSED_MS
+from raftalloc.core.state.reservations.definitions import find_definition
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
 from tools.statemachine.swarm import DENSE, MIXED, SPARSE, Swarm
@@ -490,7 +491,7 @@ class Workload:
         return drain
 
     def _resize_reservation(self, defined: ReservationDefined) -> c.Reserve:
-        """Define a named reservation again, with another size or end."""
+        """Define a reservation again, with another size or end."""
         same = templates.to_command(defined)
         resized = replace(
             same,
@@ -501,11 +502,27 @@ class Workload:
         # A standing reservation has no start, and the API refuses a duration without one.
         return resized if same.duration_ms else replace(resized, duration_ms=0)
 
+    def _change_by_id(self) -> c.Reserve | None:
+        """Sometimes resize or move a single window by its ID."""
+        ids = [*self.state.reservations.by_id, *self.state.templates.by_id]
+        if not (ids and self.uses("changes by ID", 0.4)):
+            return None
+        changed_id = self.rng.choice(ids)
+        defined = find_definition(self.state, changed_id)
+        if defined is None or defined.cron or defined.trigger:
+            return None
+        change = replace(self._resize_reservation(defined), changed_id=changed_id)
+        if change.duration_ms and not change.earliest and self.pick(True, False):
+            return replace(change, start_ms=self.now_ms + self.period())
+        return change
+
     def reserve(self) -> c.Reserve:
         definitions = (each.event for each in self.state.templates.by_id.values())
         named = [each for each in definitions if each.name and not (each.cron or each.trigger)]
         if named and self.state.rules.bookings_change_in_place and self.pick(True, False):
             return self._resize_reservation(self.rng.choice(named))
+        if self.state.rules.changes_by_id and (change := self._change_by_id()):
+            return change
         booking = c.Reserve(
             *self.owner(),
             self.demand(),

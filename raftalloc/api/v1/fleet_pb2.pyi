@@ -1076,7 +1076,8 @@ class NodeChangeResponse(_message.Message):
     """The log index of the decision."""
     moving_count: _builtins.int
     """For Drain and Uncordon, the number of allocations on the node that have a replacement
-    elsewhere. Uncordon does not undo these migrations.
+    elsewhere. After Uncordon, a drain's replacement ends at its own `migrate_ms`, unless the holder
+    releases the original first.
     """
     staying_count: _builtins.int
     """For Drain, the number of allocations on the node that have no replacement."""

@@ -218,7 +218,9 @@ class Reservation(_message.Message):
 
     @_builtins.property
     def definition(self) -> Global___ReserveRequest:
-        """If it has a name, the request that defines it, with defaults filled in."""
+        """The request that defines it, with defaults filled in. Without a name, only Get returns it. A
+        maintenance window and an occurrence of a series have none.
+        """
 
     def __init__(
         self,
@@ -393,6 +395,7 @@ class ReserveRequest(_message.Message):
     TENTATIVE_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     LIMITED_PROTECTION_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
     workflow_id: _builtins.str
     """Required. The workflow that the reservation is for."""
     agent_id: _builtins.str
@@ -450,6 +453,11 @@ class ReserveRequest(_message.Message):
     """Limits the owner's reserved time, unless it has `non-preemptible`. This is implied for a caller
     who lacks that permission.
     """
+    id: _builtins.int
+    """Changes this reservation to match the request, instead of making a new one. Start from the
+    `definition` that Get returns. It keeps its ID, name, quota and owner, and stays as it was if the
+    change does not fit.
+    """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts per node, by kind, in canonical units. With `nodes` or `all_nodes`, empty reserves
@@ -502,10 +510,11 @@ class ReserveRequest(_message.Message):
         tentative: _builtins.bool = ...,
         owner: _builtins.str = ...,
         limited_protection: _builtins.bool = ...,
+        id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "idempotency", b"idempotency", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "all_nodes", b"all_nodes", "condition", b"condition", "constraints", b"constraints", "cron", b"cron", "duration_ms", b"duration_ms", "earliest", b"earliest", "expires_after_ms", b"expires_after_ms", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "idle_timeout_ms", b"idle_timeout_ms", "limited_protection", b"limited_protection", "name", b"name", "nodes", b"nodes", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "owner", b"owner", "pool", b"pool", "priority", b"priority", "resources", b"resources", "shared_with", b"shared_with", "standing", b"standing", "start_ms", b"start_ms", "tentative", b"tentative", "timezone", b"timezone", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "all_nodes", b"all_nodes", "condition", b"condition", "constraints", b"constraints", "cron", b"cron", "duration_ms", b"duration_ms", "earliest", b"earliest", "expires_after_ms", b"expires_after_ms", "gpu_models", b"gpu_models", "id", b"id", "idempotency", b"idempotency", "idle_timeout_ms", b"idle_timeout_ms", "limited_protection", b"limited_protection", "name", b"name", "nodes", b"nodes", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "owner", b"owner", "pool", b"pool", "priority", b"priority", "resources", b"resources", "shared_with", b"shared_with", "standing", b"standing", "start_ms", b"start_ms", "tentative", b"tentative", "timezone", b"timezone", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["on_trigger", "on_workflow_start", "on_workflow_end"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015

@@ -1,8 +1,8 @@
-"""Build the request that drains a node, at once or for a maintenance window."""
+"""Build the request that drains a node, at once or for a maintenance window, and find what it replaces."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.reservations import positive_ms
@@ -29,4 +29,33 @@ def build_drain_request(
         in_place=in_place,
         start_ms=start_ms,
         duration_ms=duration_ms,
+    )
+
+
+class Replaced(NamedTuple):
+    """The drain deadline (or 0) and the maintenance windows that a request replaces."""
+
+    deadline_ms: int = 0
+    windows: tuple[fleet_pb2.MaintenanceWindow, ...] = ()
+
+
+def find_replaced(
+    node: fleet_pb2.Node | None, request: fleet_pb2.DrainRequest, now_ms: int
+) -> Replaced:
+    """Compare a request with the node as it was before. A repeat replaces nothing."""
+    if node is None:
+        return Replaced()
+    if not request.duration_ms:
+        is_draining = node.state == fleet_pb2.Node.STATE_DRAINING
+        is_changed = is_draining and node.drain_deadline_ms != request.deadline_ms
+        return Replaced(deadline_ms=node.drain_deadline_ms if is_changed else 0)
+    start_ms = request.start_ms or now_ms
+    end_ms = start_ms + request.duration_ms
+    overlapping = (
+        each for each in node.maintenance if each.start_ms < end_ms and start_ms < each.end_ms
+    )
+    return Replaced(
+        windows=tuple(
+            each for each in overlapping if (each.start_ms, each.end_ms) != (start_ms, end_ms)
+        )
     )

@@ -108,6 +108,62 @@ def build_reserve_request(
     return request
 
 
+def build_change_request(
+    current: reservations_pb2.Reservation,
+    *,
+    resources: Mapping[str, int],
+    start_ms: int,
+    duration_ms: int,
+    nodes: int | str | None,
+) -> reservations_pb2.ReserveRequest:
+    """Change only the given settings of a reservation that Get returned, or raise `InvalidRequest`.
+
+    `resources` are in canonical units, and 0 removes a kind.
+    """
+    if not (resources or start_ms or duration_ms or nodes is not None):
+        remedy = "give new amounts, a start, a duration or a number of nodes"
+        raise InvalidRequest("reservation", "nothing to change", remedy)
+    if current.maintenance:
+        remedy = "book an overlapping one with `raftalloc node drain`, which replaces it"
+        raise InvalidRequest("reservation", f"{current.id} is a maintenance window", remedy)
+    if not current.HasField("definition"):
+        problem = f"{current.id} is one window of reservation {current.template_id}"
+        raise InvalidRequest("reservation", problem, f"change {current.template_id} instead")
+    request = reservations_pb2.ReserveRequest(
+        id=current.id, limited_protection=current.limited_protection
+    )
+    request.MergeFrom(current.definition)
+    is_triggered = current.state == current.STATE_TRIGGERED
+    if is_triggered or not current.HasField("template"):
+        # A condition that is met and a window that is found must not be sought again.
+        request.ClearField("condition")
+        request.expires_after_ms = 0
+        request.start_ms = start_ms or current.start_ms
+        request.earliest = not request.start_ms
+        if current.end_ms:
+            request.duration_ms = current.end_ms - current.start_ms
+    elif start_ms:
+        request.start_ms = start_ms
+    if duration_ms:
+        request.duration_ms = duration_ms
+        request.standing = False
+    _change_amounts(request, resources)
+    if nodes is not None:
+        request.nodes = 0
+        request.all_nodes = False
+    complete_request(request, nodes, {}, {})
+    return request
+
+
+def _change_amounts(request: reservations_pb2.ReserveRequest, resources: Mapping[str, int]) -> None:
+    for kind, amount in resources.items():
+        request.resources[kind] = amount
+        if not amount:
+            del request.resources[kind]
+    if resources and not request.resources:  # The API would read that as whole nodes.
+        raise InvalidRequest("resources", "none would be left", "cancel the reservation instead")
+
+
 def complete_request(
     request: reservations_pb2.ReserveRequest,
     nodes: int | str | None,

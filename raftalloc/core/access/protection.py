@@ -82,6 +82,8 @@ def _has_permission(state: State, command: Reserve, principal: str) -> bool:
 
 
 def _replaced_id(state: State, command: Reserve) -> int | None:
+    if command.changed_id:
+        return command.changed_id
     template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
     return template.event.reservation_id if template else None
 

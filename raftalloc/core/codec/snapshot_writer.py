@@ -271,6 +271,11 @@ def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chu
     if reservations.at_risk:
         risks = list(reservations.at_risk.values())
         sections["reservations_at_risk"] = _encode_records(ReservationAtRisk, risks, strings)
+    changes = [
+        (key, each.changed_index) for key, each in reservations.by_id.items() if each.changed_index
+    ]
+    if changes:
+        sections["reservation_changes"] = _encode_now(changes)
     checks = [(key, each.check_ms) for key, each in reservations.by_id.items() if each.check_ms]
     if checks:
         sections["reservation_checks"] = _encode_now(checks)

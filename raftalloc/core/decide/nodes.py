@@ -16,6 +16,7 @@ from dataclasses import replace
 from raftalloc.core.decide import forced_ends
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.kinds import can_have_either_scope, define_kinds
+from raftalloc.core.decide.migration.drain_changes import follow_drain
 from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations import maintenance
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
@@ -218,6 +219,8 @@ def _set_state(state: State, row: int, target: int, deadline_ms: int = 0) -> Ite
     node_id = fleet.ids[row]
     if (target, deadline_ms) != (fleet.states[row], fleet.deadlines_ms[row]):
         yield NodeStateChanged(node_id, target, deadline_ms)
+        if state.rules.moves_follow_drains:
+            yield from follow_drain(state, row)
         if target in (DRAINING, LOST):  # A cordoned node still serves its reservations.
             yield from check_supplier(state, node_id)
 

@@ -116,7 +116,7 @@ def on_booked(state: State, booking: ReservationMade) -> None:
         for start_ms in work.counted(list(template.unbooked), 1):
             if template.end_ms(start_ms) == booking.end_ms:
                 del template.unbooked[start_ms]
-    elif template is not None and template.event.name:
+    elif template is not None and (template.event.name or not template.event.trigger):
         template.unbooked.clear()
         template.check_ms = 0
     elif template is not None:

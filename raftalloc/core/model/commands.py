@@ -224,8 +224,9 @@ class Reserve:
         start_ms: 0 means now.
         earliest: Book the first window that fits, from `start_ms` on.
         wait_ms: Time after which a conditional reservation expires.
-        overrides_owner: The caller may change a named reservation that another principal made.
+        overrides_owner: The caller may change a reservation that another principal made.
         owner: The owner of a new named reservation, if that is not the caller.
+        changed_id: The reservation to change, or 0 for a new one or the one called `name`.
     """
 
     agent_id: str
@@ -252,6 +253,7 @@ class Reserve:
     tentative: bool = False
     limited_protection: bool = False
     owner: str = ""
+    changed_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)

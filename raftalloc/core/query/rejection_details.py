@@ -6,15 +6,18 @@ bytes.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.decide.reservations.lifecycle import build_planner, limit_protection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Reserve
+from raftalloc.core.model.quantities import base_kind
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import ReservedQuota
@@ -24,6 +27,7 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import compile_reserved
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
 from raftalloc.core.query.budget_renewal import with_renewal
+from raftalloc.core.query.hidden_causes import with_hidden_cause
 from raftalloc.core.query.late_reservations import find_keeper, find_late
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.own_reservations import find_drawable
@@ -33,30 +37,36 @@ from raftalloc.core.query.unready_nodes import (
     unready_for_reservation,
 )
 from raftalloc.core.quota import checks, durations
+from raftalloc.core.scheduler.capacity_waits.waits import expected_to_end
 from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
 from raftalloc.core.scheduler.reservations.draws import overruns
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
-from raftalloc.core.state.reservations.access import may_draw
+from raftalloc.core.state.reservations.access import may_draw, resolve_name
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 
 def add_rejection_details(
-    state: State, envelope: CommandEnvelope, rejection: Rejection
+    state: State, envelope: CommandEnvelope, rejection: Rejection, view: TenantView | None = None
 ) -> Rejection:
     """Name the missing node attribute, owning principal or unready nodes that are the cause.
 
-    For a reservation, also name the earliest window that fits.
+    For a reservation, also name the earliest window that fits, and the work in its way. That is only the
+    caller's own work, unless `view` shows more.
     """
     work.spend()
     rejection = with_subtypes(state, rejection)
     command = envelope.command
     if isinstance(command, Allocate):
         command = durations.with_default(state, command)
+        rejection = with_hidden_cause(state, command, envelope.origin, rejection)
     if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
-        rejection = _with_tentative(state, command, envelope.origin.principal, rejection)
+        rejection = _with_tentative(state, command, envelope.origin.principal, rejection, view)
+    if isinstance(command, Allocate) and rejection.code == rejections.UNSATISFIABLE:
+        rejection = _with_reserved_nodes(state, command, envelope.origin.principal, rejection)
     if rejection.code == rejections.BUDGET_EXCEEDED:
         spender = getattr(command, "caller", command)
         return with_renewal(state, spender, envelope.origin.principal, rejection)
@@ -145,7 +155,7 @@ def _with_earliest_start(
 
 
 def _with_tentative(
-    state: State, command: Reserve, principal: str, rejection: Rejection
+    state: State, command: Reserve, principal: str, rejection: Rejection, view: TenantView | None
 ) -> Rejection:
     """Mark a future window that only work without an end keeps from being booked."""
     is_single_window = not (command.cron or command.trigger or command.earliest)
@@ -158,7 +168,72 @@ def _with_tentative(
     if isinstance(planner, Rejection):
         return rejection
     plan = limit_protection(state, tentative, planner.at(command.start_ms), principal)
-    return replace(rejection, fits_tentatively=not isinstance(plan, Rejection))
+    if isinstance(plan, Rejection):
+        return rejection
+    get = state.allocations.get
+    names = [
+        f"allocation {get(row, 'id')} of {state.strings.text(get(row, 'agent'))}"
+        for row in work.counted(_rows_in_the_way(state, planner, plan, rejection), 10)
+        if state.strings.text(get(row, "principal")) == principal
+        or (view is not None and view.sees_id(get(row, "id")))
+    ]
+    return replace(rejection, fits_tentatively=True, in_the_way=_list_first(names))
+
+
+def _rows_in_the_way(state: State, planner: Planner, plan: Plan, rejection: Rejection) -> list[int]:
+    """Return the allocation rows without an end that hold what a tentative plan lacks, largest first."""
+    allocations = state.allocations
+    short_kind = _kind_of(rejection)
+    kinds = [short_kind] if short_kind else [kind for slot, _ in plan.slots for kind, _ in slot]
+    bases = dict.fromkeys(map(base_kind, work.counted(kinds, 1)))
+    suppliers = dict.fromkeys(row for rows in plan.occupied for row in rows)
+    quota = rejection.subject if rejection.code == rejections.QUOTA_EXCEEDED else ""
+    endless = np.setdiff1d(expected_to_end(state, FOREVER_MS, state.now_ms), planner.evictable)
+    held: Counter[int] = Counter()
+    for row in work.counted(endless.tolist(), 10):
+        agent_type = state.strings.text(allocations.get(row, "agent_type"))
+        is_in_quota = bool(quota) and quota in state.tenant_names(agent_type)
+        for column, amount, supplier in allocations.parts(row):
+            if base_kind(state.kinds.names[column]) in bases and (
+                is_in_quota or supplier in suppliers
+            ):
+                held[row] += amount
+    return [row for row, _ in held.most_common()]
+
+
+def _with_reserved_nodes(
+    state: State, command: Allocate, principal: str, rejection: Rejection
+) -> Rejection:
+    """Name the reservation's nodes if the constraints of a draw rule out all of them."""
+    if rejection.field != "constraints" or not (command.reservation_id or command.reservation):
+        return rejection
+    group = state.reservations.resolve(
+        command.reservation_id or resolve_name(state, command, principal)
+    )
+    node_ids = [each.event.node_id for each in work.counted(group, 1) if each.event.node_id]
+    if not (node_ids and may_draw(state, group[0].event, principal, command.agent_type)):
+        return rejection
+    rows = [state.fleet.row(node_id) for node_id in node_ids]
+    # `run` and `local=True` pin the host name, so their users gave no constraint.
+    pins = tuple(each for each in command.constraints if each.key == "hostname")
+    if not state.fleet.constraint_mask(pins)[rows].any():
+        return replace(rejection, field="reservation", reserved_nodes=_list_nodes(node_ids))
+    is_allowed = state.fleet.constraint_mask(command.constraints)[rows]
+    pool = command.terms.pool
+    if any(
+        ok and pool in ("", state.fleet.pool(row)) for ok, row in zip(is_allowed, rows, strict=True)
+    ):
+        return rejection
+    return replace(rejection, reserved_nodes=_list_nodes(node_ids))
+
+
+def _list_nodes(node_ids: list[str]) -> str:
+    return ("node " if len(node_ids) == 1 else "nodes ") + _list_first(node_ids)
+
+
+def _list_first(names: list[str]) -> str:
+    others = len(names) - NODES_NAMED_MAX
+    return ", ".join(names[:NODES_NAMED_MAX]) + (f" and {others} more" if others > 0 else "")
 
 
 def _with_drawable(
@@ -228,12 +303,7 @@ def _with_lost_nodes(state: State, caller: Agent, rejection: Rejection) -> Rejec
     kind = _kind_of(rejection)
     agent = caller if rejection.field.startswith("agent_id") else None
     nodes = [node for node, _ in usage_on_lost_nodes(state, rejection.subject, kind, agent)]
-    if not nodes:
-        return rejection
-    names = ("node " if len(nodes) == 1 else "nodes ") + ", ".join(nodes[:NODES_NAMED_MAX])
-    if len(nodes) > NODES_NAMED_MAX:
-        names += f" and {len(nodes) - NODES_NAMED_MAX} more"
-    return replace(rejection, lost_nodes=names)
+    return replace(rejection, lost_nodes=_list_nodes(nodes)) if nodes else rejection
 
 
 def _with_owner(state: State, caller: str, rejection: Rejection) -> Rejection:

@@ -39,6 +39,7 @@ from raftalloc.values.zones import parse_zone
 
 if TYPE_CHECKING:
     from raftalloc.core.model import records
+    from raftalloc.core.model.events import ReservationDefined
     from raftalloc.core.state.root import State
 
 EXPIRY_DEFAULT_MS: Final = 7 * DAY_MS
@@ -61,6 +62,19 @@ def match_quota(
     if command.shared_with and not request.shared_with:
         return replace(command, shared_with=(command.agent_type,))
     return command
+
+
+def match_changed(
+    command: commands.Reserve, request: reservations_pb2.ReserveRequest, old: ReservationDefined
+) -> commands.Reserve:
+    """Give a change by ID the name and quota of its reservation, in place of the defaults for a new one."""
+    for field in ("name", "agent_type"):
+        if getattr(request, field) not in ("", getattr(old, field)):
+            raise InvalidRequest(field, "cannot be changed", "omit it, or make a new reservation")
+    shared_with = command.shared_with
+    if not request.shared_with:
+        shared_with = (old.agent_type,) if request.standing and old.shared_with else ()
+    return replace(command, name=old.name, agent_type=old.agent_type, shared_with=shared_with)
 
 
 def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
@@ -115,6 +129,7 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         tentative=request.tentative,
         limited_protection=request.limited_protection,
         owner=validation.optional_name("owner", request.owner),
+        changed_id=request.id and validation.required_id("id", request.id),
     )
 
 
@@ -237,13 +252,14 @@ def find_all(state: State, workflow_id: str) -> list[reservations_pb2.Reservatio
 
 
 def _describe_template(state: State, view: views.TemplateView) -> reservations_pb2.Reservation:
-    """Describe a template. A named one with a single window appears as that window."""
+    """Describe a template. One with a single booked window appears as that window."""
     definition = view.definition
     window = None if definition.cron else views.reservation(state, definition.reservation_id)
     message = reservation_to_proto(window) if window else template_to_proto(view)
-    if definition.name:  # Its ID is the template's, even while it appears as a window.
-        message.id = definition.reservation_id
-        message.template_id = 0
+    # Its ID is the template's, even while it appears as a window.
+    message.id = definition.reservation_id
+    message.template_id = 0
+    if definition.name:
         message.name = definition.name
         message.limited_protection = definition.limited_protection
         message.definition.CopyFrom(definition_to_proto(to_command(definition)))

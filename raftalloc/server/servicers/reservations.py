@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core.access.targets import Target
+from raftalloc.core.decide.reservations.templates import to_command
 from raftalloc.core.model import rejections
 from raftalloc.core.model.cluster.access import TERMINATE
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.reservations.definitions import find_definition
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth.reservations import confine_reservation
@@ -20,6 +22,7 @@ from raftalloc.server.status import rejection_to_error
 from raftalloc.service import series
 
 if TYPE_CHECKING:
+    from raftalloc.core.model.events import ReservationDefined
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
@@ -36,10 +39,12 @@ class ReservationsServicer:
     async def Reserve(
         self, request: reservations_pb2.ReserveRequest, call: Call
     ) -> reservations_pb2.ReserveResponse:
-        """Book a reservation, or define a template."""
+        """Book a reservation, define a template, or change either."""
         command = reservations.match_quota(self._engine.state, request, call.scope.confined_to)
+        if old := self._find_definition(command.changed_id, call):
+            command = reservations.match_changed(command, request, old)
         command = confine_reservation(self._engine.state, call.authority, command)
-        if command.name and call.authority.also_has(
+        if (command.name or command.changed_id) and call.authority.also_has(
             self._engine.state, TERMINATE, Target("name", command.agent_type)
         ):
             command = replace(command, overrides_owner=True)
@@ -47,6 +52,12 @@ class ReservationsServicer:
         if command.cron:
             await self._book_first_occurrences(outcome.subject, call)
         return reservations.reserve_response(request, outcome, self._engine.state)
+
+    def _find_definition(self, reservation_id: int, call: Call) -> ReservationDefined | None:
+        state = self._engine.state
+        old = find_definition(state, reservation_id) if reservation_id else None
+        view = call.view(state)
+        return old if old and (view is None or view.sees_id(reservation_id)) else None
 
     async def _book_first_occurrences(self, reservation_id: int, call: Call) -> None:
         """Let the response list them. If this fails, the leader's ticker books them."""
@@ -67,6 +78,8 @@ class ReservationsServicer:
             raise rejection_to_error(
                 Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
             )
+        if defined := self._find_definition(reservation_id, call):
+            found.definition.CopyFrom(reservations.definition_to_proto(to_command(defined)))
         return reservations_pb2.GetReservationResponse(reservation=found)
 
     async def List(

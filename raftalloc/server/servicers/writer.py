@@ -11,8 +11,10 @@ from google.protobuf.message_factory import GetMessageClass
 from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
+from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import (
     ApplyQuotas,
     CommandEnvelope,
@@ -297,14 +299,20 @@ class Writer:
         """Submit one command and return its outcome. Raises Rejected."""
         envelope = self.build_envelope(command, idempotency, call)
         result = await self.submit([envelope], call)
-        return self.raise_if_rejected(envelope, result.outcomes[0])
+        outcome = result.outcomes[0]
+        view = None
+        if outcome.status == REJECTED:
+            view = TenantView(self._engine.state, call.authority.scope_of(VIEW), call.principal)
+        return self.raise_if_rejected(envelope, outcome, view)
 
-    def raise_if_rejected(self, envelope: CommandEnvelope, outcome: Outcome) -> Outcome:
+    def raise_if_rejected(
+        self, envelope: CommandEnvelope, outcome: Outcome, view: TenantView | None = None
+    ) -> Outcome:
         """Return `outcome`, or raise Rejected with details from the current state."""
         if outcome.status == REJECTED:
             assert outcome.rejection is not None, "a rejected outcome must have a rejection"
             raise rejection_to_error(
-                add_rejection_details(self._engine.state, envelope, outcome.rejection)
+                add_rejection_details(self._engine.state, envelope, outcome.rejection, view)
             )
         return outcome
 

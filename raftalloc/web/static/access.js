@@ -8,6 +8,9 @@ const isClusterWide = ({ binding }) => !binding.pool && ["", "root"].includes(bi
 /** Returns whether the user sees only some quotas or pools. */
 export const isScoped = () => grantsOf("view").length > 0 && !grantsOf("view").some(isClusterWide);
 
+/** Returns the quotas at and below which the user may create quotas. */
+export const managedQuotas = () => grantsOf("manage-quotas").filter(({ binding }) => !binding.pool).map(({ binding }) => binding.quota || "root");
+
 export const hasPoolScope = () => grantsOf("view").some(({ binding }) => binding.pool);
 
 // For each command that a page suggests: its permission, and whether a scoped role suffices.

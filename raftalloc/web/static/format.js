@@ -26,7 +26,9 @@ const COMPACT = new Intl.NumberFormat("en-US", { notation: "compact", maximumSig
 const MONEY = new Intl.NumberFormat("en-US", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
 const SMALL_MONEY = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 2 });
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
-const TIME = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", ...CLOCK, second: "2-digit", timeZoneName: "short" });
+const INSTANT = { month: "short", day: "numeric", ...CLOCK, second: "2-digit", timeZoneName: "short" };
+const TIME = new Intl.DateTimeFormat("en-US", INSTANT);
+const TIME_WITH_YEAR = new Intl.DateTimeFormat("en-US", { year: "numeric", ...INSTANT });
 const TICK_TIME = new Intl.DateTimeFormat("en-US", CLOCK);
 const TICK_SECONDS = new Intl.DateTimeFormat("en-US", { ...CLOCK, second: "2-digit" });
 const TICK_DAY = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
@@ -42,7 +44,8 @@ export const isBilled = (kind) => ["cost", "tokens"].includes(base(kind));
 export const compact = (value) => COMPACT.format(value);
 /** Keeps two significant digits of an amount below a cent, which one call often is. */
 export const money = (value) => (value && Math.abs(value) < 0.01 ? SMALL_MONEY : MONEY).format(value);
-export const time = (ms) => (ms ? TIME.format(ms) : "–");
+const isThisYear = (ms) => new Date(ms).getFullYear() === new Date().getFullYear();
+export const time = (ms) => (ms ? (isThisYear(ms) ? TIME : TIME_WITH_YEAR).format(ms) : "–");
 export const sum = (rows, pick) => rows.reduce((total, row) => total + pick(row), 0);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 
@@ -88,11 +91,11 @@ export function relative(ms) {
   return ahead > 0 ? `in ${duration(ahead)}` : `${duration(-ahead)} ago`;
 }
 
-/** Formats the part of a report's period that has data. */
+/** Formats the part of a report's period that has data, and names its zone. */
 export function period({ from_ms, first_ms, until_ms }, timeZone) {
   const format = new Intl.DateTimeFormat("en-US", { year: "numeric", month: "short", day: "numeric", ...CLOCK, timeZone });
   const start = first_ms > from_ms && first_ms < until_ms ? `${format.format(first_ms)}, when the data begins,` : format.format(from_ms);
-  return `From ${start} to ${format.format(until_ms)}`;
+  return `From ${start} to ${format.format(until_ms)} (${timeZone ?? ZONE})`;
 }
 
 /** Labels a tick on a time axis: the date at midnight, and otherwise the time of day. */

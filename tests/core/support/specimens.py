@@ -240,6 +240,7 @@ COMMANDS: tuple[Command, ...] = (
         (costs.TokenPrice("llm", "tokens", 3, "m", 9_000, is_date_implied=True),), "USD",
     ),
     throttle.SetRateLimit("llm", "", RATE_LIMIT, digest="00ff"),
+    reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, changed_id=9),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -449,6 +450,7 @@ EVENTS: tuple[Event, ...] = (
         awaited_bill=(("tokens", 5),), budget_claim=5000, budget_since_ms=7000,
     ),
     throttle_events.RateDrawn("llm", "h", "local", 1, 9000, probe_until_ms=8000, held_rate=True),
+    events.Migrating(7, 9, 0, "agent_7", "audit", "n1", for_drain=True, undo_ms=1_800_000_300_000),
 )  # fmt: skip
 
 

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftalloc.agent.registration import find_node, may_view
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import cluster_now_ms
-from raftalloc.client.model.drains import build_drain_request
+from raftalloc.client.model.drains import build_drain_request, find_replaced
 
 if TYPE_CHECKING:
     from raftalloc.cli.connection import Connection
@@ -64,6 +65,25 @@ def format_window(window: fleet_pb2.MaintenanceWindow) -> str:
     )
 
 
+async def send_drain(
+    client: Client, request: fleet_pb2.DrainRequest, now_ms: int
+) -> fleet_pb2.NodeChangeResponse:
+    """Send the request, and say on stderr which deadline or windows it has replaced."""
+    node = await find_node(client, request.node_id) if await may_view(client) else None
+    response = await client.fleet.drain(request)
+    replaced = find_replaced(node, request, now_ms)
+    if replaced.deadline_ms:
+        change = "removed, so the remaining allocations run to completion"
+        if request.deadline_ms:
+            change = f"replaced by {output.format_brief_time(request.deadline_ms)}"
+        old = output.format_brief_time(replaced.deadline_ms)
+        output.print_line(f"note: the deadline {old} is {change}", error=True)
+    for window in replaced.windows:
+        message = f"note: maintenance {window.reservation_id}, {format_window(window)}, is replaced"
+        output.print_line(message, error=True)
+    return response
+
+
 def book_maintenance(connection: Connection, node_id: str, options: DrainOptions) -> None:
     """Book a maintenance window, and say how to cancel it."""
 
@@ -74,7 +94,7 @@ def book_maintenance(connection: Connection, node_id: str, options: DrainOptions
         window = fleet_pb2.MaintenanceWindow(
             start_ms=start_ms, end_ms=start_ms + request.duration_ms
         )
-        return await client.fleet.drain(request), format_window(window)
+        return await send_drain(client, request, now_ms), format_window(window)
 
     response, times = connection.call(call)
 

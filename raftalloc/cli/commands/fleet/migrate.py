@@ -12,6 +12,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.allocation import AllocationId
 from raftalloc.cli.commands.requests.tables import allocation_table
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.client.handles.replacements import look_up
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,31 +60,41 @@ def migrate(
     connection.show(response, print_text)
 
 
-async def list_migrations(client: Client, node_id: str) -> list[types_pb2.Allocation]:
-    """Return up to `MOVES_SHOWN` allocations that are migrating off a node."""
-    migrating: list[types_pb2.Allocation] = []
+async def list_migrations(
+    client: Client, node_id: str
+) -> list[tuple[types_pb2.Allocation, types_pb2.Allocation]]:
+    """Return up to `MOVES_SHOWN` allocations that are migrating off a node, with their replacements."""
+    moves = []
     async for allocation in client.allocator.list_all(allocator_pb2.ListRequest(node_id=node_id)):
         if allocation.replacement_id:
-            migrating.append(allocation)
-        if len(migrating) == MOVES_SHOWN:
+            moves.append((allocation, await look_up(client, allocation.replacement_id)))
+        if len(moves) == MOVES_SHOWN:
             break
-    return migrating
+    return moves
 
 
-def print_migrations(moves: Sequence[types_pb2.Allocation], count: int) -> None:
-    """Print the migrations that outlast a cancelled drain, and how to abort each."""
-    output.print_line(f"{output.pluralize(count, 'migration')} still in progress:")
-    for allocation in moves:
-        end = (
-            f", and ends {output.format_time(allocation.migrate_ms)}"
-            if allocation.migrate_ms
-            else ""
-        )
-        message = f"{allocation.id} is migrating to {allocation.replacement_id}{end}"
-        note = (
-            f"to keep {allocation.id}: `raftalloc allocation release {allocation.replacement_id}`"
-        )
-        output.print_line(message, note=note)
+def print_migrations(
+    moves: Sequence[tuple[types_pb2.Allocation, types_pb2.Allocation]], count: int
+) -> None:
+    """Print how each migration ends after an uncordon: those of the drain are called off."""
+    output.print_line(f"{output.pluralize(count, 'migration')} had begun:")
+    for original, replacement in moves:
+        if replacement.migrate_ms:
+            output.print_line(
+                f"{original.id} stays, and its replacement {replacement.id} is freed "
+                f"{output.format_time(replacement.migrate_ms)}",
+                note="unless its holder finishes the move first",
+            )
+        else:
+            end = (
+                f", and ends {output.format_time(original.migrate_ms)}"
+                if original.migrate_ms
+                else ""
+            )
+            output.print_line(
+                f"{original.id} is migrating to {replacement.id}{end}",
+                note=f"to keep {original.id}: `raftalloc allocation release {replacement.id}`",
+            )
 
 
 async def follow_drain(

@@ -10,7 +10,12 @@ from raftalloc.agent.registration import find_node, may_view
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.fleet.maintenance import DrainOptions, book_maintenance, format_window
+from raftalloc.cli.commands.fleet.maintenance import (
+    DrainOptions,
+    book_maintenance,
+    format_window,
+    send_drain,
+)
 from raftalloc.cli.commands.fleet.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
@@ -252,9 +257,10 @@ def cordon(connection: Connection, node_id: NodeId) -> None:
 def uncordon(connection: Connection, node_id: NodeId) -> None:
     """Mark a node schedulable again.
 
-    Also cancels a drain, whose migrations continue, or an open maintenance window.
+    Also cancels a drain or an open maintenance window. Work that the drain had
+    begun to migrate stays, unless its holder finishes the move in time.
     """
-    moves: list[types_pb2.Allocation] = []
+    moves: list[tuple[types_pb2.Allocation, types_pb2.Allocation]] = []
 
     async def call(client: Client) -> fleet_pb2.NodeChangeResponse:
         response = await client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node_id))
@@ -288,8 +294,8 @@ def drain(
     """Cordon a node and migrate its allocations elsewhere.
 
     Allocations still on the node at the deadline are ended. Without --deadline,
-    they run to completion. Repeat the command to retry migrations that lacked
-    capacity.
+    they run to completion. Migrations that lack capacity are retried. A second
+    drain replaces the deadline of the first.
 
     With --duration, book a maintenance window instead. Until --start, the node
     runs work that ends in time. The rest is migrated or preempted, and the node
@@ -304,7 +310,7 @@ def drain(
     async def call(client: Client) -> tuple[fleet_pb2.NodeChangeResponse, str]:
         now_ms = await cluster_now_ms(client) if options.deadline or options.start else 0
         request = options.to_request(node_id, now_ms)
-        response = await client.fleet.drain(request)
+        response = await send_drain(client, request, now_ms)
         return await follow_drain(client, request, response) if follow else (response, "draining")
 
     response, status = connection.call(call)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftalloc.api.v1 import reservations_pb2
-from raftalloc.cli import output
+from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.reservation.options import ReservationOptions
+from raftalloc.cli.commands.reservation.quota_names import warn_about_unknown_quotas
 from raftalloc.cli.commands.reservation.tables import (
     print_reservation,
     reservation_table,
@@ -19,6 +20,7 @@ from raftalloc.cli.commands.reservation.tables import (
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.client.handles.reservation import find_id
+from raftalloc.client.model.reservations import build_change_request, positive_ms, with_lead_time
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -107,6 +109,59 @@ def create(connection: Connection, options: ReservationOptions) -> None:
         request = options.to_request(now_ms)
         await use_own_agent(connection, client, request)
         return await client.reservations.reserve(request)
+
+    response = connection.call(call)
+    connection.show(response, lambda: print_reservation(response.reservation))
+    warn_unbooked(response.reservation)
+    warn_about_unknown_quotas(
+        connection, [options.agent_type, *arguments.split_names(options.shared_with or [])]
+    )
+
+
+@app.command("update")
+@cluster_command
+def update(
+    connection: Connection,
+    reservation_id: ReservationId,
+    resources: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="KIND=AMOUNT", help="New amounts per node; 0 removes a kind."),
+    ] = None,
+    start: Annotated[
+        str | None, typer.Option(metavar="TIME", help="New start, such as +2h or now.")
+    ] = None,
+    duration: Annotated[
+        str | None,
+        typer.Option("--duration", metavar="DURATION", help="New duration, from the start."),
+    ] = None,
+    nodes: Annotated[
+        str | None, typer.Option(metavar="N|all", help="New number of distinct nodes.")
+    ] = None,
+) -> None:
+    """Change a reservation, which keeps its ID and the settings you omit.
+
+    If the change does not fit, the reservation stays as it was.
+
+    Examples:
+      # Four GPUs for six hours, from the same start
+      raftalloc reservation update 73 gpu=4 --duration 6h
+    """
+    amounts = arguments.parse_resources(resources, allow_zero=True) if resources else {}
+    duration_ms = positive_ms(duration, "duration")
+
+    async def call(client: Client) -> reservations_pb2.ReserveResponse:
+        start_ms = 0
+        if start is not None:
+            now_ms = await cluster_now_ms(client)
+            start_ms = with_lead_time(
+                arguments.parse_time(start, field="start", now_ms=now_ms), now_ms
+            )
+        query = reservations_pb2.GetReservationRequest(id=await find_id(client, reservation_id))
+        current = (await client.reservations.get(query)).reservation
+        request = build_change_request(
+            current, resources=amounts, start_ms=start_ms, duration_ms=duration_ms, nodes=nodes
+        )
+        return await client.reservations.reserve(request, as_written=True)
 
     response = connection.call(call)
     connection.show(response, lambda: print_reservation(response.reservation))

@@ -26,6 +26,7 @@ from raftalloc.core.decide.migration.moves import (
 )
 from raftalloc.core.decide.migration.waits import DrainWaits
 from raftalloc.core.model.events import (
+    DRAINING,
     Event,
     Queued,
 )
@@ -124,6 +125,9 @@ def evacuate(
 
     Without `may_wait`, none competes.
     """
+    for_drain = state.rules.moves_follow_drains and state.fleet.states[source_row] == DRAINING
+    # A maintenance window or a pool can clear a draining node too, by a deadline of its own.
+    for_drain = for_drain and deadline_ms == state.fleet.deadlines_ms[source_row]
     moved = 0
     failed_keys: dict[Hashable, None] = {}
     drain_waits = DrainWaits(state, state.fleet.ids[source_row], deadline_ms)
@@ -153,7 +157,7 @@ def evacuate(
         if is_competing and (brief_wait := drain_waits.give_way(row, placement)):
             yield brief_wait
             continue
-        yield from start_migration(state, row, queued, placement, deadline_ms)
+        yield from start_migration(state, row, queued, placement, deadline_ms, for_drain=for_drain)
         yield from end_wait(state, allocation_id)
         moved += 1
     return moved

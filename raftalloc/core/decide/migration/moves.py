@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Generator
 from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -75,6 +76,9 @@ from raftalloc.core.scheduler.reservations.draws.unreserved import (
 from raftalloc.core.state.queue import buckets
 from raftalloc.core.state.root import State
 
+MIGRATION_MS: Final = 300_000
+"""The time that holders get to move, where no operator has chosen a deadline."""
+
 
 def migrate(state: State, command: Migrate) -> Decision:
     """Grant a replacement and notify the holder. A repeat returns the same replacement.
@@ -85,7 +89,10 @@ def migrate(state: State, command: Migrate) -> Decision:
     if row < 0:
         return not_live_rejection(state, command.allocation_id)
     replacement = state.allocations.row(state.allocations.get(row, "replacement"))
+    deadline_ms = state.now_ms + command.grace_ms if command.grace_ms else 0
     if replacement >= 0 and command.to in ("", _node_id(state, replacement)):
+        if is_called_off(state, row):
+            yield build_retimed_event(state, row, deadline_ms)
         return _build_outcome(state, replacement)
     rejection = check_migratable(state, row, command.to)
     if rejection is not None:
@@ -94,9 +101,27 @@ def migrate(state: State, command: Migrate) -> Decision:
     result = place_replacement(state, row, allowed_nodes)
     if isinstance(result, Rejection):
         return result
-    deadline_ms = state.now_ms + command.grace_ms if command.grace_ms else 0
     yield from start_migration(state, row, *result, deadline_ms)
     return _build_outcome(state, state.allocations.row(state.allocations.get(row, "replacement")))
+
+
+def is_called_off(state: State, row: int) -> bool:
+    """Return whether an allocation's replacement has the migration's deadline. See `drain_changes`."""
+    replacement = state.allocations.row(state.allocations.get(row, "replacement"))
+    return replacement >= 0 and state.allocations.get(replacement, "migrate_ms") > 0
+
+
+def build_retimed_event(state: State, row: int, deadline_ms: int) -> Migrating:
+    """Build the event that gives a migration another deadline."""
+    get = state.allocations.get
+    return Migrating(
+        get(row, "id"),
+        get(row, "replacement"),
+        deadline_ms,
+        state.strings.text(get(row, "agent")),
+        state.strings.text(get(row, "workflow")),
+        _node_id(state, row),
+    )
 
 
 def build_stayed_event(state: State, allocation_id: int) -> Stayed:
@@ -259,7 +284,13 @@ def target_mask(state: State, source_row: int, to: str) -> Mask:
 
 
 def start_migration(
-    state: State, row: int, queued: Queued, placement: Placement, deadline_ms: int
+    state: State,
+    row: int,
+    queued: Queued,
+    placement: Placement,
+    deadline_ms: int,
+    *,
+    for_drain: bool = False,
 ) -> Generator[Event, None, None]:
     """Grant the replacement, then notify the holder of the original."""
     if placement.end_ms and not queued.reservation_id:
@@ -279,6 +310,7 @@ def start_migration(
         queued.agent_id,
         queued.workflow_id,
         node_id,
+        for_drain,
     )
 
 

@@ -58,9 +58,11 @@ def count_draws(state: State, group: list[Reservation]) -> int:
     return sum(len(draws.get(reservation.event.reservation_id, ())) for reservation in group)
 
 
-def in_use_rejection(state: State, name: str, group: list[Reservation]) -> Rejection:
+def in_use_rejection(state: State, command: Reserve, group: list[Reservation]) -> Rejection:
     numbers = (("allocations", count_draws(state, group)),)
-    return Rejection(rejections.RESERVATION_IN_USE, "name", name, numbers)
+    return Rejection(
+        rejections.RESERVATION_IN_USE, "name", command.name or str(command.changed_id), numbers
+    )
 
 
 def applies(state: State, old: Reserve, new: Reserve, group: list[Reservation]) -> bool:
@@ -96,6 +98,7 @@ def _settings(state: State, command: Reserve) -> tuple[Reserve, bool, bool, bool
         overrides_owner=False,
         limited_protection=False,
         owner="",
+        changed_id=0,
     )
     needs_node = any(state.kinds.scope(kind) == NODE for kind, _ in command.demand)
     return rest, not command.demand, command.nodes == ALL_NODES, needs_node
@@ -112,9 +115,9 @@ def plan_change(
     kept = drawn_first[:count]
     dropped = drawn_first[count:]
     if count_draws(state, dropped) or not all(_covers_draws(state, command, each) for each in kept):
-        return in_use_rejection(state, command.name, group)
+        return in_use_rejection(state, command, group)
     if any(_cuts_extension(state, reservation, end_ms) for reservation in kept):
-        return in_use_rejection(state, command.name, group)
+        return in_use_rejection(state, command, group)
     if rejection := check_reservation_limit(state, count - len(group)):
         return rejection
     search = _Search(state, planner, command, kept, end_ms)

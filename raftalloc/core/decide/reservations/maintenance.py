@@ -15,12 +15,11 @@ A reservation that begins before the window and fits nowhere else keeps the node
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.migration.drains import evacuate
-from raftalloc.core.decide.migration.moves import undo_migration
+from raftalloc.core.decide.migration.moves import MIGRATION_MS, build_retimed_event, undo_migration
 from raftalloc.core.decide.reservations import guarantees
 from raftalloc.core.decide.reservations.relocation import plan_move
 from raftalloc.core.model import rejections
@@ -32,7 +31,6 @@ from raftalloc.core.model.events import (
     READY,
     REPLACED,
     Event,
-    Migrating,
     NodeContactChanged,
     NodeStateChanged,
     ReservationChanged,
@@ -50,9 +48,6 @@ from raftalloc.core.preemption.notices import build_preempting_event
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.reservations.table import RESERVATIONS_MAX, Reservation
 from raftalloc.core.state.root import State
-
-MIGRATION_MS: Final = 300_000
-"""The time that holders get to move."""
 
 
 def schedule_window(state: State, command: Drain, origin: Origin) -> Decision:
@@ -230,11 +225,8 @@ def _give_notice(
     victims = []
     for allocation_id in work.counted(_overstaying_ids(state, supplier, deadline_ms), 5):
         row = allocations.row(allocation_id)
-        replacement_id = allocations.get(row, "replacement")
-        if replacement_id:
-            notice = build_preempting_event(state, row, 0, deadline_ms)
-            owner = notice.agent_id, notice.workflow_id, notice.node_id
-            yield Migrating(allocation_id, replacement_id, deadline_ms, *owner)
+        if allocations.get(row, "replacement"):
+            yield build_retimed_event(state, row, deadline_ms)
         else:
             victims.append(row)
     if victims:

@@ -1,4 +1,4 @@
-"""Create and change named reservations.
+"""Create named reservations, and change any reservation by name or ID.
 
 A name is unique within the quota that is charged, which keeps the names of tenants apart. Every
 named reservation is a template, so its ID stays the same when the reservations booked from it are
@@ -6,7 +6,8 @@ replaced.
 
 A definition is a series of windows (`cron`), a conditional window (`trigger`) or a single window.
 Only a single window is booked here; `templates` books the others when their time comes. `in_place` changes
-the size and end of a booked one. Any other change books it anew.
+the size and end of a booked one. Any other change books it anew. A single window without a name then
+becomes a template too, under the ID that it had.
 """
 
 from __future__ import annotations
@@ -32,18 +33,19 @@ from raftalloc.core.model.events import REPLACED, Event, ReservationDefined
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.scheduler.reservations.booking.search import Plan
+from raftalloc.core.state.reservations.definitions import find_definition
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 
 def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
-    """Create a named reservation, or make it match a new definition. A repeat changes nothing.
+    """Create a named reservation, or make a reservation match a new definition. A repeat changes nothing.
 
     After a rejection it has the same windows and suppliers as before, possibly under new booking IDs.
     """
-    # `agent_type` names the quota.
-    template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
-    old = template.event if template else None
+    old = _find_changed(state, command)
+    if command.changed_id and old is None:
+        return Rejection(rejections.UNKNOWN_RESERVATION, "id", str(command.changed_id))
     if old and _definition(templates.to_command(old)) == _definition(command):
         return Outcome(DONE, old.reservation_id, 1)
     # A change keeps the owner, even if another principal makes it.
@@ -69,19 +71,36 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
         # One without draws can still be booked anew, on other nodes.
         if isinstance(result, Outcome) or in_place.count_draws(state, outdated):
             return result
+    needs_template = old is not None and old.reservation_id not in state.templates.by_id
+    if needs_template and (rejection := templates.check_template_limit(state)):
+        return rejection
+    reservation_id = old.reservation_id if old else 0
     # The planner must see the capacity and quota of the old bookings as free, so they end first.
     # If the new definition does not fit, `undo` books them again.
-    undo = list(_rebook(state, outdated))  # Built now, while their at-risk records still exist.
+    undo = list(
+        _rebook(state, outdated, reservation_id)
+    )  # While their at-risk records still exist.
     yield from end_group(state, outdated, REPLACED)
     plan = _plan_window(state, command, owner) if is_single_window else None
     if isinstance(plan, Rejection):
+        if old and needs_template:
+            yield old
         yield from undo
         return plan
-    reservation_id = old.reservation_id if old else state.next_id
+    reservation_id = reservation_id or state.next_id
     yield templates.build_defined_event(state, command, reservation_id, owner)
     if plan is not None:
         yield from book(state, command, plan, owner, reservation_id)
     return Outcome(DONE, reservation_id, 1)
+
+
+def _find_changed(state: State, command: Reserve) -> ReservationDefined | None:
+    """Return the definition that a command replaces. Its quota is the one that the caller was checked for."""
+    if not command.changed_id:
+        template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
+        return template.event if template else None
+    old = find_definition(state, command.changed_id) if state.rules.changes_by_id else None
+    return old if old and (old.name, old.agent_type) == (command.name, command.agent_type) else None
 
 
 def _change_in_place(
@@ -101,7 +120,8 @@ def _change_in_place(
         limited = limit_protection(state, command, change.added, owner)
         if isinstance(limited, Rejection):
             return limited
-    yield templates.build_defined_event(state, command, old.reservation_id, owner)
+    if old.reservation_id in state.templates.by_id:
+        yield templates.build_defined_event(state, command, old.reservation_id, owner)
     if end_ms != old_end_ms:
         yield from early_close.withdraw_notices(state, group)
     yield from end_group(state, change.dropped, REPLACED)
@@ -115,7 +135,7 @@ def _change_in_place(
     same_agent = replace(
         command, agent_id=first.event.agent_id, workflow_id=first.event.workflow_id
     )
-    yield from book(state, same_agent, change.added, owner, old.reservation_id, first.group_id)
+    yield from book(state, same_agent, change.added, owner, first.event.template_id, first.group_id)
     return Outcome(DONE, old.reservation_id, 1)
 
 
@@ -127,11 +147,13 @@ def _first_owner(origin: Origin) -> str:
 
 def _definition(command: Reserve) -> Reserve:
     """Return a command without the fields that describe the caller's rights, for comparison."""
-    return replace(command, overrides_owner=False, limited_protection=False, owner="")
+    return replace(command, overrides_owner=False, limited_protection=False, owner="", changed_id=0)
 
 
 def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:
     """Return the bookings to replace. A series keeps its open window, and changes from the next."""
+    if old.reservation_id not in state.templates.by_id:
+        return state.reservations.resolve(old.reservation_id)
     # A group is one window, with a reservation for each of its nodes. They open together.
     groups = state.reservations.booked_by(old.reservation_id)
     if old.cron and new.cron:
@@ -146,7 +168,7 @@ def _check_change(
     if old.principal != origin.principal and not new.overrides_owner:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {old.reservation_id}")
     if in_place.count_draws(state, outdated):
-        return in_place.in_use_rejection(state, old.name, outdated)
+        return in_place.in_use_rejection(state, new, outdated)
     return None
 
 
@@ -172,7 +194,7 @@ def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection
     return limit_protection(state, command, plan, owner)
 
 
-def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
+def _rebook(state: State, bookings: list[Reservation], template_id: int) -> Iterator[Event]:
     """Yield the events that book the same windows and suppliers again, under new IDs."""
     group_ids: dict[int, int] = {}  # Old to new. A group takes the ID of its first reservation.
     for new_id, reservation in enumerate(bookings, state.next_id):
@@ -180,6 +202,7 @@ def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
         yield replace(
             reservation.event,
             reservation_id=new_id,
+            template_id=template_id,
             group_id=group_ids.setdefault(reservation.group_id, new_id) if has_several else 0,
             start_ms=max(reservation.event.start_ms, state.now_ms),
         )

@@ -135,7 +135,7 @@ def extend_series(state: State, command: ExtendSeries) -> Decision:
     template = state.templates.by_id.get(command.reservation_id)
     if template is None or not template.event.cron:
         return Outcome(DONE)
-    # Only a named series can be redefined. For any other, `defined_index` is 0.
+    # `defined_index` is 0 for a series that cannot be redefined.
     if command.defined_index not in (0, template.index):
         return Outcome(DONE)  # The schedule has changed since the leader read it.
     new_starts = _distinct_after(command.starts, template.through_ms)

@@ -120,7 +120,7 @@ class Resized:
 
 @dataclass(frozen=True, slots=True)
 class Migrating:
-    """An allocation began migrating to a replacement that has already been granted.
+    """An allocation began migrating to a replacement that has already been granted, or its deadline changed.
 
     Attributes:
         allocation_id: The original allocation.
@@ -129,6 +129,9 @@ class Migrating:
         agent_id: Owning agent.
         workflow_id: Owning workflow.
         node_id: The original allocation's node.
+        for_drain: Whether it follows the deadline of a drain.
+        undo_ms: If that drain was cancelled, the time when the replacement ends, unless the original
+            has ended by then.
     """
 
     allocation_id: int
@@ -137,6 +140,8 @@ class Migrating:
     agent_id: str
     workflow_id: str
     node_id: str
+    for_drain: bool = False
+    undo_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

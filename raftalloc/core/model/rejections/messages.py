@@ -24,6 +24,7 @@ from raftalloc.core.model.rejections.codes import (
 )
 from raftalloc.core.model.rejections.record import (
     NUMBER_MAX,
+    AncestorLimit,
     LateReservation,
     Rejection,
     UnreadyNode,
@@ -40,6 +41,7 @@ from raftalloc.core.model.rejections.spec import (
     PLANNED,
     RESIZE,
     RESIZE_GPU,
+    SPENT,
 )
 from raftalloc.core.model.rejections.specs import (
     access,
@@ -68,6 +70,7 @@ _BY_CODE: Final = {spec.code: spec for spec in SPECS}
 CODES: Final = tuple(_BY_CODE)
 
 NODES_NAMED_MAX: Final = 3
+_SPENT_FIELDS: Final = ("resources", "workflow_id")
 _PLURAL_AFTER_ONE: Final = re.compile(
     r"(?<![\w.])1 (allocation|connection|core|GPU|member|node|request|reservation|unit)s\b"
 )
@@ -92,6 +95,7 @@ def describe(rejection: Rejection) -> str:
     if has_open_scope(rejection.subject):
         values["supplier"] = "node or provider"
     template, _ = _select_wording(rejection)
+    values["reserved_nodes"] = rejection.reserved_nodes
     if "{availability}" in template:
         values["availability"] = _describe_free(rejection, values)
     if rejection.lost_nodes:
@@ -106,12 +110,24 @@ def describe(rejection: Rejection) -> str:
     if rejection.subtypes:
         verb = "this limit covers" if rejection.code == QUOTA_EXCEEDED else "the fleet has"
         template += f"; {verb} {', '.join(rejection.subtypes)}"
+    if rejection.taints:
+        values["taints"] = " and ".join(rejection.taints)
+        fits = "it would fit if it tolerated the taint {taints}"
+        template = fits if rejection.code == UNSATISFIABLE else f"{template}; {fits}"
+    if ancestor := rejection.ancestor:
+        values["ancestor"] = describe_ancestor(ancestor)
+        template += "; {ancestor}"
+    if "committed_time" in values:
+        template += "; that counts {committed_time} which running work has committed"
     if rejection.late:
         values["late"] = describe_late(rejection.late)
         usage = template.replace(" in use", " in use or reserved")
         template = usage + "; {late}" if rejection.code == QUOTA_EXCEEDED else "{late}"
     if rejection.fits_tentatively:
         template += "; running work without a duration may still hold it then"
+    if rejection.in_the_way:
+        values["in_the_way"] = rejection.in_the_way
+        template += ": {in_the_way}"
     if rejection.unready:
         values["unready"] = describe_unready(rejection.unready)
         template += "; {unready}"
@@ -120,6 +136,12 @@ def describe(rejection: Rejection) -> str:
     if (renews_ms := rejection.number(RENEWS_AT)) and not _exceeds_whole_budget(rejection):
         template += f"; it renews at {format_utc(renews_ms)}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
+
+
+def describe_ancestor(ancestor: AncestorLimit) -> str:
+    free = format_quantity(ancestor.kind, ancestor.free)
+    limit = _format_number("limit", ancestor.kind, ancestor.limit)
+    return f"quota {ancestor.quota} above it has a limit of {limit}, with {free} available"
 
 
 def describe_late(late: LateReservation) -> str:
@@ -159,6 +181,14 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
         return remedy.replace("--name ID", f"--name {rejection.subject}")
     if rejection.subtypes and rejection.code != QUOTA_EXCEEDED:
         return f"request one of those, or {remedy}"
+    if rejection.taints:
+        terms = " ".join(f"--term {shlex.quote(f'tolerate:{each}')}" for each in rejection.taints)
+        tolerate = f"add a toleration (`{terms}`) if the work may run on such a node"
+        if rejection.code == UNSATISFIABLE:
+            return f"{tolerate}, or register a node without the taint"
+        remedy = f"{remedy}, or {tolerate}"
+    if rejection.ancestor:
+        return f"request less, or raise this quota and {rejection.ancestor.quota}"
     if _exceeds_whole_limit(rejection):
         return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
     if rejection.fits_tentatively:
@@ -240,6 +270,11 @@ def _variant_key(rejection: Rejection) -> str:
     numbers = dict(rejection.numbers)
     if "late_ms" in numbers:
         return "late"
+    if rejection.reserved_nodes:
+        return f"{field}.reserved_nodes"
+    has_none_left = any(name.startswith("left_time.") and not numbers[name] for name in numbers)
+    if has_none_left and field in _SPENT_FIELDS:
+        return field + SPENT
     if "size.memory" in numbers:
         return GPU_MEMORY + NO_MATCH if numbers.get("card.memory") == 0 else GPU_MEMORY
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")

@@ -42,6 +42,16 @@ class LateReservation:
     is_per_agent: bool
 
 
+@dataclass(frozen=True, slots=True)
+class AncestorLimit:
+    """The limit of a quota above another one, and the amount that it still allows."""
+
+    quota: str
+    kind: str
+    limit: int
+    free: int
+
+
 @fast_init
 @dataclass(frozen=True, slots=True)
 class Rejection:
@@ -49,8 +59,9 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved`, `late`, `subtypes`, `fits_tentatively` and `capacity` (the eligible total of the short
-    kind) are added to replies and never stored.
+    `unready`, `reserved`, `late`, `ancestor`, `taints`, `subtypes`, `fits_tentatively`, `in_the_way` (the work that
+    keeps a window tentative), `reserved_nodes` (those that a draw rules out) and `capacity` (the eligible total of
+    the short kind) are added to replies and never stored.
     `blocker` is only passed on to the `Refused` event.
     """
 
@@ -66,6 +77,10 @@ class Rejection:
     capacity: int = dataclasses.field(default=0, compare=False, repr=False)
     late: LateReservation | None = dataclasses.field(default=None, repr=False)
     subtypes: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
+    in_the_way: str = dataclasses.field(default="", compare=False, repr=False)
+    reserved_nodes: str = dataclasses.field(default="", compare=False, repr=False)
+    taints: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
+    ancestor: AncestorLimit | None = dataclasses.field(default=None, compare=False, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""

@@ -16,7 +16,8 @@ Snapshots store the column names, so some terse ones remain:
 - `quota` and `node` are rows. `node` is -1 for an allocation that uses only providers.
 - `token` is the fencing token, and `index` the log index of the grant.
 - During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
-  holds the ID of the other. `migrate_ms` is the original's deadline.
+  holds the ID of the other. `migrate_ms` is the original's deadline, or the replacement's once the
+  migration is called off. `moves_for_drain` marks an original that follows a drain's deadline.
 - `end_imposed` and `shared_draw` are the flags of `Granted`. The first is cleared with the end, and the
   second with `reservation_id`.
 - `exceeds_quota` is the flag of `Resized`. It stays set, and passes to a migration's replacement.
@@ -81,6 +82,7 @@ ColumnName = Literal[
     "end_imposed",
     "shared_draw",
     "exceeds_quota",
+    "moves_for_drain",
 ]
 """The table's columns. Snapshots store their names and order, so only append."""
 
@@ -98,6 +100,7 @@ _APPENDED = (
     "end_imposed",
     "shared_draw",
     "exceeds_quota",
+    "moves_for_drain",
 )
 """Optional columns, omitted from snapshots when all zero."""
 # These pick several columns at once from `table.columns` or `table.cells`.
@@ -394,16 +397,28 @@ class AllocationTable:
         self.set(row, "preemptor", preemptor)
         self.set(row, "preempt_ms", preempt_ms)
 
-    def set_migration(self, row: int, replacement: int, migrate_ms: int) -> None:
+    def set_migration(
+        self,
+        row: int,
+        replacement: int,
+        migrate_ms: int,
+        *,
+        for_drain: bool = False,
+        undo_ms: int = 0,
+    ) -> None:
         """Start a migration, or end it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
         replacement_row = self.row(self.get(row, "replacement"))
         # When a migration ends, its replacement becomes an ordinary allocation.
         if replacement_row >= 0 and not replacement:
             self.set(replacement_row, "replaces", 0)
+        if replacement_row >= 0 and self.get(replacement_row, "migrate_ms") != undo_ms:
+            self.set(replacement_row, "migrate_ms", undo_ms)
+            self.update_deadline(replacement_row)
         if replacement and row in self.exceeding_quota:
             self.mark_exceeding_quota(self.row(replacement))
         self.set(row, "replacement", replacement)
         self.set(row, "migrate_ms", migrate_ms)
+        self.set(row, "moves_for_drain", for_drain)
         self.orphaned_migrations.pop(self.get(row, "id"), None)
 
     def victim_ids(self, preemptor: int) -> list[int]:

@@ -61,6 +61,7 @@ class Reservation:
             (fleet row, `Booking.slot`, end). Forecasts count them as returned at that end, or when the
             window closes. Derived.
         check_ms: When to retry its placement or look for allocations to preempt, or 0.
+        changed_index: The log index of its last change in place, if no template records that, or 0.
     """
 
     event: ReservationMade
@@ -71,6 +72,7 @@ class Reservation:
     held: dict[str, int] = field(default_factory=dict)
     check_ms: int = 0
     unreserved: Counter[tuple[int, int, int]] = field(default_factory=Counter)
+    changed_index: int = 0
 
     @property
     def until_ms(self) -> int:

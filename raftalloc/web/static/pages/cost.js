@@ -28,7 +28,7 @@ export default {
     const zone = result.data?.timezone || "UTC";
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     return {
-      summary: result.data && `${period(result.data.period, zone)} (${zone}), at the prices of the time`,
+      summary: result.data && `${period(result.data.period, zone)}, at the prices of the time`,
       controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost", search: q })),
       content: [
         h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), result.data && muted(zone), rowChips()),

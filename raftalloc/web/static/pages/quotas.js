@@ -1,11 +1,13 @@
-import { isScoped } from "../access.js";
+import { isScoped, managedQuotas } from "../access.js";
 import { h } from "../dom.js";
 import { amount, count, matches, number, percent, sortKinds, unit } from "../format.js";
 import { route } from "../router.js";
 import { queryAt } from "../store.js";
+import { actionButton, obstacle } from "../widgets/actions.js";
 import { budgetMeter, budgetPeriod, spentShare } from "../widgets/budgets.js";
 import { filterBox, filterSelect } from "../widgets/inputs.js";
 import { badge, empty, legend, link, loaded, meter, muted, panel, quotaLink } from "../widgets/layout.js";
+import { createQuota } from "../widgets/quota-form.js";
 import { pagedTable } from "../widgets/table.js";
 
 export default {
@@ -28,11 +30,18 @@ export default {
     };
     return {
       summary: result.data && `${count(quotas.length, "quota")}. A request is charged to its quota and to each one above it.`,
-      controls: [filterBox("q", "Filter by name"), (kinds.length > 0 || kind) && filterSelect("kind", "Resource kind", [["", "Tightest kind"], ...kinds])],
+      controls: [filterBox("q", "Filter by name"), (kinds.length > 0 || kind) && filterSelect("kind", "Resource kind", [["", "Tightest kind"], ...kinds]), createButton(kinds)],
       content: panel(kind ? [kind, " ", muted(unit(kind))] : kinds.length > 0 && "The kind closest to its limit", loaded(result, view), usageLegend()),
     };
   },
 };
+
+function createButton(kinds) {
+  const managed = managedQuotas();
+  const parent = managed.includes("root") ? "root" : (managed[0] ?? "root");
+  const offered = [...kinds, ...(queryAt("utilization").data?.kinds ?? []).map(({ kind }) => kind)];
+  return actionButton("New quota", obstacle("manage_quotas"), () => createQuota(parent, offered));
+}
 
 export const usageLegend = () => legend([["used", "in use"], ["borrowed", "borrowed"], ["lent", "lent to others"]]);
 

@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { capitalize, duration, number, sortKinds, sum, words } from "../format.js";
+import { ZONE, capitalize, duration, number, sortKinds, sum, words, zoneName } from "../format.js";
 import { atParam, navigate, route, url } from "../router.js";
 import { query } from "../store.js";
 import { chart } from "../widgets/chart.js";
@@ -25,7 +25,7 @@ export default {
     const groupings = ["team", "agent_type", "workflow", "pool"].map((name) => [name, `By ${words(name)}`]);
     const hasData = result.data?.trends.some((trend) => trend.peak);
     return {
-      summary: hasData && `Means over steps of ${duration(result.data.step_ms)}. Click a time to see the fleet as it was, or drag to zoom.`,
+      summary: hasData && `Means over steps of ${duration(result.data.step_ms)}. Times are in ${ZONE} (${zoneName(Date.now())}). Click a time to see the fleet as it was, or drag to zoom.`,
       controls: [quotaSelect(), filterSelect("by", "Split by", [["", "Totals"], ...groupings]), picker],
       content: hasData
         ? charts(result.data, by)

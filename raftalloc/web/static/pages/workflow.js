@@ -2,6 +2,7 @@ import { h } from "../dom.js";
 import { DAY, count, duration, isBilled, money, number, period, sum, time, words } from "../format.js";
 import { route, url } from "../router.js";
 import { query } from "../store.js";
+import { workflowAction } from "../widgets/actions.js";
 import { budgetTable } from "../widgets/budgets.js";
 import { filterChip, rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
@@ -41,7 +42,7 @@ export default {
       title: id,
       badges: hasJobs(rows) && badge(state ?? "ended"),
       summary: hasJobs(rows) && `${time(submitted(rows[0]))} to ${state ? "now" : time(Math.max(...rows.map((row) => row.ended_ms)))}`,
-      controls: [state && h("a.button", { href: url("allocations", { workflow_id: id }) }, "Live and waiting"), filterChip("quota", "Quota"), filterChip("provider", "Provider"), rowChips(), picker],
+      controls: [state && h("a.button", { href: url("allocations", { workflow_id: id }) }, "Live and waiting"), state && workflowAction(id, rows.filter((row) => !row.ended_ms)), filterChip("quota", "Quota"), filterChip("provider", "Provider"), rowChips(), picker],
       content: [
         tiles(rows, now_ms, use.data, cost.data),
         budgets,

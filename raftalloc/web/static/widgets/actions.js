@@ -1,7 +1,7 @@
 // The buttons that change the cluster. The cluster enforces roles; a disabled button only says so sooner.
 
 import { h } from "../dom.js";
-import { ZONE, count, time, zoneName } from "../format.js";
+import { ZONE, count, relative, time, zoneName } from "../format.js";
 import { route } from "../router.js";
 import { query } from "../store.js";
 import { confirmAction } from "./dialog.js";
@@ -24,9 +24,39 @@ const confirmButton = (label, reason, options) => actionButton(label, reason, ()
 
 const reasonField = field("Reason", textInput({ name: "reason", required: true, maxlength: 256 }), "Recorded in the audit log.");
 
+const instant = (ms) => `${time(ms)} (${relative(ms)})`;
+const atOnce = (subject) => h("strong", `${subject} at once, at ${time(Date.now())}.`);
+const zoneHint = () => `A date is in your time zone, ${ZONE} (${zoneName(Date.now())}). End the time with Z for UTC.`;
+
+const DRAIN_PREVIEW = {
+  action: "preview_drain",
+  toArgs: ({ deadline_ms, start_ms, duration_ms }) => ({ deadline_ms, start_ms, duration_ms }),
+};
+
+/** Names the deadline and the maintenance windows that a drain replaces. */
+function replaced({ deadline_ms, replaced_deadline_ms, replaced_windows }) {
+  const windows = replaced_windows.map((each) => ` This replaces the maintenance from ${time(each.start_ms)} to ${time(each.end_ms)}.`);
+  const deadline = replaced_deadline_ms ? ` This ${deadline_ms ? "replaces" : "removes"} the deadline ${time(replaced_deadline_ms)}.` : "";
+  return deadline + windows.join("");
+}
+
+function drainEffect(drain) {
+  const ending = drain.deadline_ms ? `Allocations that remain end at ${instant(drain.deadline_ms)}.` : "There is no deadline, so no allocation is ended.";
+  return [h("strong", ending), replaced(drain)];
+}
+
+function maintenanceEffect(drain, graceMs) {
+  // Even a window that starts sooner leaves them the grace period.
+  const ending = `Allocations that remain end at ${instant(Math.max(drain.start_ms, Date.now() + graceMs))}.`;
+  return [h("strong", ending), `The window lasts from ${time(drain.start_ms)} to ${time(drain.start_ms + drain.duration_ms)}.`, replaced(drain)];
+}
+
+const gracePeriod = () => query("queue_settings").data?.settings.grace_ms ?? 0;
+
 export function nodeActions(node) {
   const { node_id } = node;
   const reason = obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
+  const graceMs = gracePeriod();
   const isStopped = node.state === "CORDONED" || node.state === "DRAINING";
   return [
     isStopped
@@ -52,15 +82,17 @@ export function nodeActions(node) {
         h("p", `The node is cordoned, and its ${count(node.allocations_count, "allocation")} move to other nodes where they fit.`),
         field(
           "Deadline",
-          textInput({ name: "deadline", placeholder: "such as 30m" }),
-          "Allocations that remain at the deadline are ended. Without one, the drain waits for their holders.",
+          textInput({ name: "deadline", placeholder: "such as 30m or 2027-01-09 18:00" }),
+          `Without one, the drain waits for the holders. ${zoneHint()}`,
         ),
       ],
       verb: "Drain",
       danger: true,
       action: "drain",
-      args: { node_id },
-      done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying${result.deadline_ms ? ` until ${time(result.deadline_ms)}` : ""}.`,
+      args: { node_id, zone: ZONE },
+      preview: DRAIN_PREVIEW,
+      effect: drainEffect,
+      done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying${result.deadline_ms ? ` until ${time(result.deadline_ms)}` : ""}.${replaced(result)}`,
     }),
     confirmButton("Maintenance", reason, {
       title: `Schedule maintenance of ${node_id}?`,
@@ -69,14 +101,16 @@ export function nodeActions(node) {
         field(
           "Start",
           textInput({ name: "start", required: true, placeholder: "such as +2h or 2027-01-09 08:00" }),
-          `In your time zone, ${ZONE} (${zoneName(Date.now())}). End the time with Z for UTC.`,
+          zoneHint(),
         ),
         field("Duration", textInput({ name: "duration", required: true, placeholder: "such as 4h" })),
       ],
       verb: "Schedule",
       action: "drain",
       args: { node_id, zone: ZONE },
-      done: (result) => `Maintenance of ${node_id} from ${time(result.start_ms)} is booked as reservation ${result.reservation_id}.`,
+      preview: DRAIN_PREVIEW,
+      effect: (drain) => maintenanceEffect(drain, graceMs),
+      done: (result) => `Maintenance of ${node_id} from ${time(result.start_ms)} is booked as reservation ${result.reservation_id}.${replaced(result)}`,
     }),
   ];
 }
@@ -90,7 +124,8 @@ export function allocationAction(allocation) {
   if (state !== "WAITING") {
     return confirmButton("End", asOperator(), {
       title: `End allocation ${id}?`,
-      body: [holding, h("p", "Its resources are freed at once, and its holder loses them."), reasonField],
+      body: [holding, h("p", "Its resources are freed, and its holder loses them."), reasonField],
+      effect: () => atOnce("It ends"),
       verb: "End allocation",
       danger: true,
       action: "terminate",
@@ -110,6 +145,23 @@ export function allocationAction(allocation) {
   });
 }
 
+/** Ends a workflow's allocations and waiting requests. `rows` are those that the page lists. */
+export function workflowAction(workflow_id, rows) {
+  const quotas = [...new Set(rows.map((row) => row.agent_type))].sort();
+  const reason = quotas.map((quota) => obstacle("terminate", { quota })).find(Boolean);
+  const remaining = (result) => (result.remaining_count ? ` Its agents have submitted ${result.remaining_count} more.` : "");
+  return confirmButton("End all", reason, {
+    title: `End all work of ${workflow_id}?`,
+    body: [h("p", "Its allocations end and its waiting requests are cancelled, under ", h("bdi", quotas.join(", ")), ". Its reservations stay, and its agents can submit again."), reasonField],
+    effect: () => atOnce("Its work ends"),
+    verb: "End all work",
+    danger: true,
+    action: "end_workflow",
+    args: { workflow_id },
+    done: (result) => `${count(result.ended_count, "allocation")} ended and ${count(result.cancelled_count, "request")} cancelled.${remaining(result)}`,
+  });
+}
+
 /** Changes the priority of a pending request. */
 export function priorityAction({ request_id, agent_type, principal, priority, state }) {
   if (state !== "WAITING") return "";
@@ -125,12 +177,16 @@ export function priorityAction({ request_id, agent_type, principal, priority, st
   });
 }
 
-export function reservationAction({ id, principal, agent_type, maintenance }) {
+export function reservationAction({ id, principal, agent_type, maintenance, state, end_ms }) {
+  const graceMs = gracePeriod();
+  const drawsEnd = () => Math.min(Date.now() + graceMs, end_ms || Infinity);
+  const mayHaveDraws = !maintenance && ["OPEN", "RECURRING"].includes(state);
   const isOwn = query("identity").data?.principal === principal;
   const reason = isOwn ? obstacle("reserve") : obstacle("terminate", { quota: agent_type });
   return confirmButton("Cancel", reason, {
     title: `Cancel reservation ${id}?`,
-    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up, and the allocations that named it end within the grace period."), !isOwn && reasonField],
+    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up."), !isOwn && reasonField],
+    effect: mayHaveDraws && (() => [h("strong", `Allocations that named it end by ${instant(drawsEnd())}.`), "Your own without a lease end at once."]),
     verb: "Cancel reservation",
     danger: true,
     action: isOwn ? "cancel_reservation" : "terminate",

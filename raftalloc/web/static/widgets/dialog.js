@@ -7,6 +7,7 @@ import { formValues } from "./inputs.js";
 import { problem } from "./layout.js";
 
 const TOAST_MS = 6000;
+const TICK_MS = 1000;
 const dialog = document.getElementById("dialog");
 let toastTimer;
 let openings = 0;
@@ -26,14 +27,14 @@ export function openDialog(title, style = "") {
   render(dialog, "");
   dialog.className = style;
   let isNew = true;
-  return (body, buttons, onsubmit = () => {}) => {
+  return (body, buttons, onsubmit = () => {}, oninput = null) => {
     if (opening !== openings) return;
     const submit = (event) => {
       event.preventDefault();
       onsubmit(formValues(event.target));
     };
     const heading = h("h2", { id: "dialog-title" }, title);
-    render(dialog, h("form", { onsubmit: submit }, heading, h("div.dialog-body", body), h("div.buttons", buttons)));
+    render(dialog, h("form", { onsubmit: submit, oninput }, heading, h("div.dialog-body", body), h("div.buttons", buttons)));
     if (isNew) dialog.showModal();
     isNew = false;
   };
@@ -57,15 +58,49 @@ export async function perform(action, args, describe) {
   return error;
 }
 
-/** Asks for confirmation, then sends `args` and the values of the fields in `body`. */
-export function confirmAction({ title, body, verb, action, args, done, danger = false }) {
+/**
+ * Asks for confirmation, then sends `args` and the values of the fields in `body`.
+ *
+ * `effect` says what will happen and when, and is redrawn as time passes. With `preview`, the server
+ * first resolves the fields: `preview.action` answers, `effect` shows the answer, and `preview.toArgs`
+ * picks from it what is sent in their place.
+ */
+export function confirmAction({ title, body, verb, action, args, done, effect, preview, danger = false }) {
   const draw = openDialog(title);
-  const show = (isBusy, error) => {
-    const confirm = h("button", { class: danger ? "danger" : "primary", disabled: isBusy }, verb);
-    draw([body, error && problem(error)], [closeButton("Go back"), confirm], async (values) => {
-      show(true);
-      show(false, await perform(action, { ...args, ...values }, done));
-    });
+  const opening = openings;
+  let [isBusy, error, resolved, edits] = [false, null, null, 0];
+  const isReady = () => !isBusy && (!preview || Boolean(resolved));
+
+  const resolve = async () => {
+    const edit = ++edits;
+    const form = dialog.querySelector("form");
+    [resolved, error] = [null, null];
+    show();
+    if (!form.checkValidity()) return;
+    const reply = await call(`action/${preview.action}`, { ...args, ...formValues(form) });
+    if (edit !== edits) return;
+    [resolved, error] = [reply.data, reply.error];
+    show();
   };
-  show(false);
+
+  const submit = async (values) => {
+    if (!isReady()) return;
+    [isBusy, error] = [true, null];
+    show();
+    error = await perform(action, { ...args, ...(preview ? preview.toArgs(resolved) : values) }, done);
+    isBusy = false;
+    show();
+  };
+
+  const show = () => {
+    const confirm = h("button", { class: danger ? "danger" : "primary", disabled: !isReady() }, verb);
+    const outcome = effect && (!preview || resolved) && h("div.verdict.warn.effect", effect(resolved));
+    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview && resolve);
+  };
+
+  show();
+  if (preview) resolve();
+  if (effect) {
+    const timer = setInterval(() => (dialog.open && opening === openings ? show() : clearInterval(timer)), TICK_MS);
+  }
 }

@@ -1,4 +1,4 @@
-// Edits a quota in two steps: the form, then the changes that it would make.
+// Creates or edits a quota in two steps: the form, then the changes that it would make.
 
 import { call } from "../api.js";
 import { h } from "../dom.js";
@@ -21,19 +21,28 @@ const COLUMNS = [
 /** `offered` are the fleet's resource kinds. */
 export function editQuota({ quota, form }, offered) {
   const name = quota.agent_type;
-  const draw = openDialog(`Edit quota ${name}`, "wide");
+  openForm(`Edit quota ${name}`, form, offered, { name, version: quota.version });
+}
+
+export function createQuota(parent, offered) {
+  openForm("New quota", { parent, weight: "1", enforcement: "strict" }, offered, null);
+}
+
+/** `existing` has the name and version of the quota to edit, or is null. */
+function openForm(title, form, offered, existing) {
+  const draw = openDialog(title, "wide");
   const configured = Object.keys(form).flatMap((key) => key.match(/\/(.*)/)?.[1] ?? []);
   const all = sortKinds(["cpu", "memory", "cost", "tokens", ...offered, ...configured]);
   const kinds = [...all.filter((kind) => !isBilled(kind)), ...all.filter(isBilled)];
 
-  const toArguments = (values) => {
-    const changes = Object.entries(values).filter(([key, text]) => text.trim() !== (form[key] ?? ""));
-    return { name, version: quota.version, changes: Object.fromEntries(changes) };
+  const toArguments = ({ name, ...values }) => {
+    const changes = Object.fromEntries(Object.entries(values).filter(([key, text]) => text.trim() !== (form[key] ?? "")));
+    return existing ? { ...existing, changes } : { name: name.trim(), create: true, changes: { ...changes, parent: values.parent } };
   };
 
   const showForm = (values, error) => {
     const buttons = [closeButton("Discard"), h("button.primary", { key: "review" }, "Review changes")];
-    draw([fields(name, kinds, values), error && problem(error)], buttons, async (typed) => {
+    draw([fields(existing?.name, kinds, values), error && problem(error)], buttons, async (typed) => {
       const reply = await call("action/preview_quota", toArguments(typed));
       if (reply.data?.changes.length) showDiff(typed, reply.data, false);
       else showForm(typed, reply.error ?? { message: "nothing has changed" });
@@ -45,9 +54,10 @@ export function editQuota({ quota, form }, offered) {
       h("button", { key: "back", type: "button", onclick: () => showForm(values) }, "Go back"),
       h("button.primary", { key: "apply", disabled: isBusy }, "Apply changes"),
     ];
-    draw([diff(preview.changes), excess(preview.warnings, values), error && problem(error)], buttons, async () => {
+    draw([!existing && h("p", "Quota ", h("strong", h("bdi", values.name))), diff(preview.changes), excess(preview.warnings, values), error && problem(error)], buttons, async () => {
+      const args = toArguments(values);
       showDiff(values, preview, true);
-      showDiff(values, preview, false, await perform("edit_quota", toArguments(values), () => `Quota ${name} is updated.`));
+      showDiff(values, preview, false, await perform("edit_quota", args, () => `Quota ${args.name} is ${existing ? "updated" : "created"}.`));
     });
     document.querySelector("dialog[open] button")?.focus();
   };
@@ -62,6 +72,7 @@ function fields(name, kinds, values) {
   return h(
     "div.quota-form",
     { key: "form" },
+    !name && field("Name", input("name", { required: true }), "The agent type or team that it applies to."),
     fixedTable(kinds, (kind) => kind, [["Kind", (kind) => [h("strong", kind), " ", muted(unit(kind))]], ...COLUMNS.map(column)]),
     h("p.hint", "An empty field sets no limit. Amounts can have units, such as 512Mi. A budget looks like 100h/month or 50000/day; a workflow's needs no period."),
     h(

@@ -6,9 +6,15 @@ import json
 
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, simulation_pb2, types_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, fleet_pb2, simulation_pb2, types_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.errors import Rejected
+
+
+@pytest.fixture(autouse=True)
+def may_view(fake_cluster):
+    fake_cluster.respond("CanI", access_pb2.CanIResponse(allowed=True))
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
 
 
 def test_migrate_sends_the_target_and_shows_the_migration(fake_cluster, raftalloc):
@@ -35,9 +41,10 @@ def test_uncordon_lists_unfinished_migrations(fake_cluster, raftalloc):
     moving = types_pb2.Allocation(id=7, replacement_id=9, migrate_ms=1_796_115_600_000)
     listed = allocator_pb2.ListResponse(allocations=[types_pb2.Allocation(id=6), moving])
     fake_cluster.respond("List", listed)
+    fake_cluster.respond("Get", allocator_pb2.GetResponse(allocation=types_pb2.Allocation(id=9)))
     fake_cluster.respond("Uncordon", fleet_pb2.NodeChangeResponse(moving_count=1))
     printed = raftalloc("node", "uncordon", "n-1").stdout
-    assert "1 migration still in progress" in printed
+    assert "1 migration had begun" in printed
     assert "7 is migrating to 9, and ends 2026-12-01" in printed
     assert "to keep 7: `raftalloc allocation release 9`" in " ".join(printed.split())
     assert fake_cluster.only_request("List").node_id == "n-1"

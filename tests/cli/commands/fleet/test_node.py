@@ -14,6 +14,7 @@ from raftalloc.errors import Rejected
 @pytest.fixture(autouse=True)
 def may_view(fake_cluster):
     fake_cluster.respond("CanI", access_pb2.CanIResponse(allowed=True))
+    fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse())
 
 
 def test_node_is_registered_with_devices_and_attributes(fake_cluster, raftalloc):

@@ -175,6 +175,16 @@ SPECS: Final = (
                 "provider a subtype, such as `db_connections.postgresql`, and reserve that",
             ),
             Variant(
+                "reservation.reserved_nodes",
+                "the reservation is on another machine: {reserved_nodes}",
+                "run the work there, or reserve this machine with `-c hostname=NAME`",
+            ),
+            Variant(
+                "constraints.reserved_nodes",
+                "the reservation is on {reserved_nodes}, which the request's constraints or pool rule out",
+                "remove that condition, or submit it without the reservation",
+            ),
+            Variant(
                 "constraints" + NO_MATCH,
                 "no node satisfies the constraints",
                 "remove or relax a constraint; beside node resources, choose a provider with the option `provider`",
