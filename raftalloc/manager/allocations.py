@@ -172,6 +172,7 @@ class AllocationMixin(ManagerBase):
         Returns:
             The allocation. A rejection does not raise: the result is falsy, and `reason` and
             `refusal` give the cause. If the lease expired before the reply arrived, `lost` is set.
+            Repeating an `idempotency_key` whose grant has ended is rejected with ALREADY_ENDED.
 
         Raises:
             OutcomeUnknown: The request may have been granted. With an `idempotency_key`, that grant

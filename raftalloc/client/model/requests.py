@@ -151,7 +151,8 @@ class ResourceRequest:
         policy: Placement policy.
         reservation_id: Reservation to draw from while its window is open, or 0.
         terms: Further placement options.
-        idempotency_key: Caller-chosen key. Repeating the request returns the first outcome.
+        idempotency_key: Caller-chosen key. Repeating the request returns the first outcome, unless
+            its grant has ended.
         non_preemptible: Exempt the allocation from preemption.
         on_preempt: "end", or "requeue" to queue again behind the preemptor (requires `wait`).
         reservation: The name of a reservation to draw from, instead of `reservation_id`.

@@ -17,6 +17,7 @@ from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
+from raftalloc.client.handles.keys.replays import confirm_response
 from raftalloc.client.handles.pending import queued_part
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
@@ -50,7 +51,8 @@ def submit(
     key: Annotated[
         str,
         typer.Option(
-            help="Idempotency key. A retry with the same key returns the original result."
+            help="Idempotency key. A retry with the same key returns the original result, "
+            "or fails if that grant has ended."
         ),
     ] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", hidden=True)] = False,
@@ -87,15 +89,15 @@ def submit(
         await Submitter(client).submit(request, receipt, deadline)
         result: allocator_pb2.AllocateResponse = receipt.response
         queued = queued_part(result)
-        if follow and queued is not None:
+        if follow and queued is not None and (queued.waiting_count or not result.replayed):
             if not connection.as_json:
                 _print_queued(queued, error=True)
             try:
-                return await _follow_request(client, request, result, queued)
+                result = await _follow_request(client, request, result, queued)
             except (asyncio.CancelledError, KeyboardInterrupt):
                 connection.show(result, lambda: _warn_still_queued(queued))
                 raise
-        return result
+        return await confirm_response(client, request, result)
 
     result = connection.call(call)
     if result.WhichOneof("outcome") == "rejected":
@@ -104,8 +106,9 @@ def submit(
     if queued_part(result) is not None:
         raise typer.Exit(int(Exit.QUEUED))
     if (granted := len(result.granted.allocations)) < request.count:
+        state = "are live" if result.replayed else "were granted"
         output.print_line(
-            f"only {granted} of {request.count} members were granted; the rest are not queued",
+            f"only {granted} of {request.count} members {state}; the rest are not queued",
             note="release the granted ones if you do not need them",
             error=True,
         )
@@ -137,6 +140,10 @@ async def _follow_request(
     granted = [allocation.id for allocation in result.granted.allocations]
     withdrawn = ""
     waiting = queued.waiting_count
+    if (
+        result.replayed and not request.gang
+    ):  # The events include the grants since the first attempt.
+        waiting = max(request.count, 1) - len(granted)
     watch_request = events_pb2.WatchRequest(
         from_index=result.index,
         filter=events_pb2.EventFilter(types=["Granted", "Withdrawn"], agent_id=request.agent_id),
@@ -157,7 +164,7 @@ async def _follow_request(
                 break
     if not granted:
         raise _withdrawal_error(queued, withdrawn)
-    return await _fetch_grants(client, granted, result.index)
+    return await _fetch_grants(client, granted, result)
 
 
 def _withdrawal_error(queued: allocator_pb2.Queued, reason: str) -> Rejected:
@@ -173,9 +180,9 @@ def _withdrawal_error(queued: allocator_pb2.Queued, reason: str) -> Rejected:
 
 
 async def _fetch_grants(
-    client: Client, allocation_ids: list[int], index: int
+    client: Client, allocation_ids: list[int], first: allocator_pb2.AllocateResponse
 ) -> allocator_pb2.AllocateResponse:
-    result = allocator_pb2.AllocateResponse(index=index)
+    result = allocator_pb2.AllocateResponse(index=first.index, replayed=first.replayed)
     for allocation_id in allocation_ids:
         response = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
         result.granted.allocations.append(response.allocation)

@@ -17,12 +17,11 @@ from raftalloc.client.handles.keys.observers import Observer, ReadObserver, Repl
 from raftalloc.client.handles.keys.rejections import (
     cannot_await_expiry,
     cannot_follow,
+    ended_refusal,
     key_in_use,
     outcome_stands,
 )
 from raftalloc.client.handles.pending import LEASE_EXPIRED, ever_queued_part
-from raftalloc.client.model.end_reasons import describe_end
-from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Forbidden, InvalidRequest
 
 if TYPE_CHECKING:
@@ -78,7 +77,7 @@ class EarlierRequest:
         # The first end decides: a caller that loses one member releases the others.
         ended.sort(key=lambda member: (member.ended_ms, member.end_reason != LEASE_EXPIRED))
         if not ended or ended[0].end_reason != LEASE_EXPIRED:
-            raise outcome_stands(self._describe_end(ended))
+            raise outcome_stands(ended_refusal(self.id, ended))
 
     async def _wait_for_members(self, observer: Observer) -> list[types_pb2.Allocation]:
         """Return the last record of each member, after any migrations."""
@@ -137,12 +136,3 @@ class EarlierRequest:
                 self._request.agent_id,
                 lease_left_s,
             )
-
-    def _describe_end(self, ended: list[types_pb2.Allocation]) -> Refusal:
-        if not (ended and ended[0].end_reason):
-            return Refusal("ALREADY_ENDED", f"request {self.id} has already ended")
-        first = ended[0]
-        if first.end_reason not in ("CANCELLED", "DEADLINE"):
-            message = f"allocation {first.id} has already ended: {describe_end(first)}"
-            return Refusal("ALREADY_ENDED", message)
-        return Refusal(first.end_reason, f"request {self.id} left the queue without a grant")

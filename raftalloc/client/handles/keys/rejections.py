@@ -1,15 +1,18 @@
-"""The errors of an `acquire` whose idempotency key an earlier call has used."""
+"""The errors of a request whose idempotency key an earlier call has used."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.model.end_reasons import describe_end
+from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.api.v1 import types_pb2
-    from raftalloc.client.model.results import Refusal
 
 KEY_IN_USE: Final = "KEY_IN_USE"
 _FIELD: Final = "idempotency_key"
@@ -49,6 +52,17 @@ def cannot_follow(allocation_id: int) -> Rejected:
         _FIELD,
         "if that caller has died, retry with a new key once its lease has expired",
     )
+
+
+def ended_refusal(request_id: int, ended: Sequence[types_pb2.Allocation]) -> Refusal:
+    """Describe the end of a request by the first of its ended members, if any is known."""
+    if not (ended and ended[0].end_reason):
+        return Refusal("ALREADY_ENDED", f"request {request_id} has already ended")
+    first = ended[0]
+    if first.end_reason not in ("CANCELLED", "DEADLINE"):
+        message = f"allocation {first.id} has already ended: {describe_end(first)}"
+        return Refusal("ALREADY_ENDED", message)
+    return Refusal(first.end_reason, f"request {request_id} left the queue without a grant")
 
 
 def outcome_stands(refusal: Refusal) -> Rejected:
