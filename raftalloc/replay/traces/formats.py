@@ -9,12 +9,14 @@ from typing import Final
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.replay.traces import sacct, swf, task_csv
 from raftalloc.replay.traces.csv_reader import read_table
+from raftalloc.replay.traces.dates import with_date_order
 from raftalloc.replay.traces.rows import MILLISECONDS_MAX
 from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.text_file import Warn, log_warning, open_lines
 
 _SAMPLE_LINES: Final = 1000
 """Enough to get past the comments at the start of an SWF file."""
+_TIME_COLUMNS: Final = ("submit_time", "submit_time_s", "Submit", "Start", "End")
 _SERIAL_DATES_MS: Final = range(40_179_000, 51_136_000)
 """A spreadsheet's day numbers for the years 2010 to 2039, if they are read as seconds."""
 
@@ -34,6 +36,7 @@ def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning)
                 sacct.check_columns(table, warn)
                 rows = sacct.without_steps(rows)
                 parse = sacct.parse_task
+        rows = with_date_order(rows, [name for name in _TIME_COLUMNS if name in table.columns])
         first_ms = MILLISECONDS_MAX
         last_ms = 0
         for task in islice(table.parse_valid(rows, parse), limit):

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
+from raftalloc.replay.traces.dates import ORDERS, is_local_date, to_iso
 from raftalloc.replay.traces.text_file import Warn
 from raftalloc.values.numbers import is_ambiguous, parse_number, split_unit, to_plain
 from raftalloc.values.quantities import parse_amount
@@ -37,6 +38,7 @@ class Table:
 
     Attributes:
         mark: The decimal mark that the file's numbers show, or "" if they do not show one.
+        date_orders: The orders of day, month and year that fit the dates so far.
         notes: For each warning, the first line it applies to and the number of lines.
         skips_invalid: Whether an invalid row is a warning, as in a trace, or an error.
         invalid: The errors of the first invalid rows, of which there are `invalid_count`.
@@ -46,6 +48,7 @@ class Table:
     columns: Mapping[str, int]
     separator: str = ","
     mark: str = ""
+    date_orders: tuple[str, ...] = ORDERS
     notes: dict[str, tuple[int, int]] = field(default_factory=dict)
     skips_invalid: bool = False
     invalid: list[InvalidRequest] = field(default_factory=list)
@@ -200,8 +203,8 @@ class Row:
         return value
 
     def timestamp_ms(self, column: str) -> int:
-        """Parse an ISO 8601 or Unix time."""
-        cell = self.text(column)
+        """Parse an ISO 8601, Unix or spreadsheet time. The rows must pass through `with_date_order`."""
+        cell = to_iso(self, column)
         if is_relative_time(cell):
             raise self.error(
                 column,
@@ -213,7 +216,7 @@ class Row:
     def time_ms(self, column: str) -> int:
         """Parse a timestamp, or seconds from any origin."""
         cell = self.text(column)
-        if _DATE.search(cell):
+        if _DATE.search(cell) or is_local_date(cell):
             return self.timestamp_ms(column)
         offset_ms = self.milliseconds(column)
         if offset_ms is None:

@@ -11,6 +11,7 @@ import numpy as np
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.csv_reader import read_table
+from raftalloc.replay.traces.dates import with_date_order
 from raftalloc.replay.traces.header import HEADER_LINES_MAX, Schema
 from raftalloc.replay.traces.rows import Row
 from raftalloc.replay.traces.series_columns import choose_columns
@@ -57,6 +58,7 @@ def read_series(
         )
         schema = Schema((value,) if step_ms else (time, value), (), (value,), _COLUMNS_REMEDY)
         _, table, rows = read_table(path, chain(sample, lines), [schema], warn)
+        rows = with_date_order(rows, () if step_ms else (time,))
 
         def parse(row: Row) -> tuple[float, float] | None:
             amount = _parse_value(row, value)
@@ -119,15 +121,18 @@ def _to_hourly(
     hours, positions = np.unique(times // HOUR_MS, return_inverse=True)
     span = int(hours[-1] - hours[0]) + 1
     step = int(_usual_step(hours))
-    remedy = "give Unix or ISO 8601 times, in regular steps of at most a week"
+    # Checked on the whole file, so that one mistyped year cannot displace the real data.
+    if (missing := span - len(hours)) and (step > STEP_HOURS_MAX or 2 * len(hours) * step <= span):
+        remedy = "check the first and last time, and use regular steps of at most a week"
+        raise InvalidRequest(path, f"has no value in {missing} of its {span} hours", remedy)
     if span > HOURS_MAX:
-        raise InvalidRequest(path, "spans more than three years", f"shorten it; {remedy}")
-    if missing := span - len(hours):
-        if step > STEP_HOURS_MAX or 2 * len(hours) * step <= span:
-            raise InvalidRequest(path, f"has no value in {missing} of its {span} hours", remedy)
+        warn(f"{path}: spans more than three years, so only the latest three are used")
+        span = HOURS_MAX
+    first_hour = hours[-1] + 1 - span
+    if missing := span - int((hours >= first_hour).sum()):
         warn(f"{path}: {missing} of {span} hours have no value and were interpolated")
     if len(times) > 2 and _usual_step(times) == 1000 and span == 1:
         warn(f"{path}: the times were read as seconds; if they count hours or days, use --step")
     means = np.bincount(positions, values) / np.bincount(positions)
-    hourly = np.interp(np.arange(hours[0], hours[-1] + 1), hours, means)
+    hourly = np.interp(np.arange(first_hour, hours[-1] + 1), hours, means)
     return HourlySeries(hourly, (int(hours[-1]) + 1) * HOUR_MS)

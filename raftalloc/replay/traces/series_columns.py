@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
+from raftalloc.replay.traces.dates import is_local_date
 from raftalloc.replay.traces.header import COLUMNS_MAX, SEPARATORS, Schema
 from raftalloc.values.text import show
 
@@ -28,7 +29,7 @@ def choose_columns(
     if not examples:
         return time or "timestamp", value or "value"
     others = [name for name in examples if name.lower() not in (time.lower(), value.lower())]
-    times = [name for name in others if _TIME_NAME.fullmatch(name) or _DATE.match(examples[name])]
+    times = [name for name in others if _TIME_NAME.fullmatch(name) or _is_date(examples[name])]
     if needs_time and not time:
         remedy = "name it with --time-column, or give the time between rows with --step"
         time = _choose(path, "timestamp", times, list(examples), remedy)
@@ -38,6 +39,10 @@ def choose_columns(
     ]
     remedy = "name it with --value-column"
     return time, value or _choose(path, "value", numbers or others, list(examples), remedy)
+
+
+def _is_date(cell: str) -> bool:
+    return bool(_DATE.match(cell)) or is_local_date(cell)
 
 
 def _choose(path: str, usual: str, candidates: list[str], header: list[str], remedy: str) -> str:

@@ -129,8 +129,8 @@ def test_sacct_jobs_are_gangs_of_nodes(read):
     ("content", "cause"),
     [
         (EUROPEAN.replace("7,25", "7"), "1,125 is ambiguous"),
-        (CLEAN.replace("1.125", "01.03.2027 09:00:00"), "not a valid time"),
-        (CLEAN.replace("1.125", "1 Mar 2027 09:00"), "not a valid time"),
+        (CLEAN.replace("1.125", "01.03.2027 09:00:00"), "day and month could be swapped"),
+        (CLEAN.replace("1.125", "30 Feb 2027 09:00"), "not a valid time"),
         (CLEAN.replace("L4", '"L4'), "line 2.*never closed"),
     ],
 )
