@@ -23,7 +23,7 @@ from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_perio
 from raftalloc.core.model.throttling.throttle import SLOTS
 from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
-from raftalloc.core.query.shortages import Waiters
+from raftalloc.core.query.shortages import Waiters, waiting_since_ms
 from raftalloc.core.query.table_sizes import table_sizes
 from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
 from raftalloc.core.state.reservations.table import Reservation
@@ -78,7 +78,7 @@ class Scrape:
         counts = np.bincount(groups)
         oldest_ms = np.full(len(counts), self.now_ms)
         example = np.zeros(len(counts), np.int64)
-        np.minimum.at(oldest_ms, groups, fields.queued_ms)
+        np.minimum.at(oldest_ms, groups, waiting_since_ms(self.state))
         example[groups] = fields.request_id
         found = []
         for group in work.counted(np.flatnonzero(counts).tolist(), 3):
@@ -317,7 +317,8 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         {
             "raftalloc_queue_waiting_requests": "Pending requests, by requested priority.",
             "raftalloc_queue_oldest_wait_seconds": (
-                "Age of the oldest pending request of a priority, or 0."
+                "Age of the oldest pending request of a priority, or 0. "
+                "A draw from a reservation counts from the start of its window."
             ),
         },
         _queue_rows,

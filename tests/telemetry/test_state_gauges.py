@@ -212,3 +212,15 @@ def test_a_failing_table_hides_no_other():
     collector = TableCollector(tables, lambda: None, ObserverGuard(escalate=errors.append))
     assert next(collector.collect()).name == "working"
     assert [type(error) for error in errors] == [ZeroDivisionError]
+
+
+@pytest.mark.parametrize(("later", "waited"), [(600, 0), (4200, 600)])
+def test_a_draw_waits_from_the_start_of_its_window(scrape, later, waited):
+    async def prepare(manager):
+        booking = await manager.reserve_resources("draws", "+1h", "1h", {"cpu": 4}, agent_type="t")
+        await request(manager, "t", 1, reservation_id=booking.id, wait_ms=7_200_000)
+
+    found = scrape(prepare, later)
+    assert found["quota_waiting_requests"]["root",] == 1
+    assert found["queue_oldest_wait_seconds"]["medium",] == pytest.approx(waited, abs=30)
+    assert found["quota_oldest_wait_seconds"]["root",] == pytest.approx(waited, abs=30)

@@ -46,7 +46,7 @@ class Usage(NamedTuple):
 
 
 class Waiters(NamedTuple):
-    """A number of pending requests, and the time at which the oldest was queued."""
+    """A number of pending requests, and the time at which the longest wait began."""
 
     requests: int = 0
     oldest_ms: int = checks.NEVER_MS
@@ -155,12 +155,27 @@ def bucket_head(state: State, slot: int) -> Queued:
     return state.queue.requests[state.queue.buckets.head.item(slot)].queued
 
 
+def waiting_since_ms(state: State) -> Column:
+    """Return the start of each request's wait, in the order of `QueueColumns`.
+
+    A draw waits from the start of its window, which may be in the future or not booked yet.
+    """
+    buckets = state.queue.buckets
+    fields = state.queue.columns.fields()
+    start_ms = np.zeros(len(buckets.status), np.int64)
+    for reservation_id, slots in work.counted(buckets.draws.items(), 3):
+        group = state.reservations.find_group(reservation_id)
+        start_ms[list(slots)] = group.first.event.start_ms if group else checks.NEVER_MS
+    since_ms: Column = np.maximum(fields.queued_ms, start_ms[fields.slot])
+    return since_ms
+
+
 def count_waiters(state: State, groups: Column, selected: Mask | slice) -> dict[int, Waiters]:
     """Total the selected requests by group. Both arrays are in the order of `QueueColumns`."""
     work.spend(20 + len(groups) // 50)
     counts = np.bincount(groups[selected])
     oldest_ms = np.full(len(counts), checks.NEVER_MS)
-    np.minimum.at(oldest_ms, groups[selected], state.queue.columns.fields().queued_ms[selected])
+    np.minimum.at(oldest_ms, groups[selected], waiting_since_ms(state)[selected])
     found = work.counted(np.flatnonzero(counts).tolist(), 1)
     return {group: Waiters(counts.item(group), oldest_ms.item(group)) for group in found}
 
