@@ -9,6 +9,7 @@ import math
 import re
 from contextlib import suppress
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import typer
@@ -197,3 +198,12 @@ def parse_devices(words: Sequence[str]) -> list[str]:
             )
         models += [model] * (int(number) if sign else 1)
     return models
+
+
+def output_file(text: str) -> Path:
+    """Parse the name of a file to write. It takes the text, because `Path` turns `./-` into `-`."""
+    if text == "-":
+        raise typer.BadParameter(
+            "cannot be standard output; name a file, or use ./- for a file called -"
+        )
+    return Path(text)

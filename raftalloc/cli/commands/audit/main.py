@@ -19,6 +19,7 @@ from raftalloc.cli.commands.audit import formats
 from raftalloc.cli.commands.audit.formats import RecordPrinter
 from raftalloc.cli.commands.audit.options import Selection
 from raftalloc.cli.commands.audit.verify import open_archive, verify
+from raftalloc.cli.arguments import output_file
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
@@ -164,7 +165,10 @@ def _print_latest(
 @read_command
 def export(
     connection: Connection,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to create; must not exist.")],
+    file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", parser=output_file, help="File to create; must not exist."),
+    ],
     selection: Selection,
 ) -> None:
     """Write the audit trail to a file, with a hash chain and signed checkpoints.

@@ -10,6 +10,7 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
+from raftalloc.cli.arguments import output_file
 from raftalloc.cli.commands.cluster.live_backup import back_up_cluster
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.connection import Connection, cluster_command, local_command
@@ -33,7 +34,10 @@ if TYPE_CHECKING:
 def backup(
     connection: Connection,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="Backup file to create; must not exist.")
+        Path,
+        typer.Argument(
+            metavar="FILE", parser=output_file, help="Backup file to create; must not exist."
+        ),
     ],
     keys: KeyOptions,
     unencrypted: Annotated[

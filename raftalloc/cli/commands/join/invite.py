@@ -11,6 +11,7 @@ import typer
 
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.cli import output
+from raftalloc.cli.arguments import output_file
 from raftalloc.cli.commands.auth.calls import describe_binding, fetch, warn_about_unknown_scope
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import LocalCluster
@@ -53,7 +54,13 @@ def invite(
     ] = "",
     file: Annotated[
         Path | None,
-        typer.Option("--output", "-o", metavar="FILE", help="A new file. Default: NAME.invite."),
+        typer.Option(
+            "--output",
+            "-o",
+            metavar="FILE",
+            parser=output_file,
+            help="A new file. Default: NAME.invite.",
+        ),
     ] = None,
     days: Annotated[
         int, typer.Option(min=1, max=CA_DAYS, help="Days until the access expires.")

@@ -10,6 +10,7 @@ import typer
 
 from raftalloc.audit.archive import UNKNOWN_KEY, archive_key_ids
 from raftalloc.cli import output
+from raftalloc.cli.arguments import output_file
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.cli.key_options import KeyOptions
@@ -47,7 +48,9 @@ def generate(
     as_json: bool,
     file: Annotated[
         Path | None,
-        typer.Argument(metavar="FILE", help="Key file to create. Default: print the key."),
+        typer.Argument(
+            metavar="FILE", parser=output_file, help="Key file to create. Default: print the key."
+        ),
     ] = None,
 ) -> None:
     """Generate a key for encryption at rest.

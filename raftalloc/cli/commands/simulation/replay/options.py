@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.arguments import Policy
+from raftalloc.cli.arguments import Policy, output_file
 from raftalloc.client.model.queue import choice_number
 from raftalloc.core.model.commands import UNCHANGED, SetQueue
 from raftalloc.errors import InvalidRequest
@@ -146,7 +146,7 @@ class ReplayOptions:
         Path | None,
         typer.Option(
             metavar="FILE.svg",
-            dir_okay=False,
+            parser=output_file,
             help="Write a chart of utilization over time to this file.",
         ),
     ] = None
@@ -187,6 +187,8 @@ def validate_options(options: ReplayOptions) -> None:
     if options.table and (options.verify or options.keep or options.picture or options.protocol):
         problem = "cannot be combined with --verify, --keep, --picture or --protocol"
         raise InvalidRequest("table", problem, "omit one of them")
+    if options.picture and options.picture.is_dir():
+        raise InvalidRequest("picture", "is a directory", "name a file")
     if options.verify and not options.embedded:
         raise InvalidRequest(
             "verify", "needs --embedded", "to check a cluster, run `raftalloc status --digest`"
