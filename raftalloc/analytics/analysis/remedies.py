@@ -13,6 +13,7 @@ import numpy as np
 from raftalloc.analytics.analysis.capacity import Blocked, CapacityModel
 from raftalloc.analytics.analysis.forecaster import Floats
 from raftalloc.analytics.analysis.history import Steps
+from raftalloc.analytics.analysis.limit_room import find_room
 from raftalloc.analytics.analysis.wording import (
     count_of,
     describe_amount,
@@ -98,8 +99,10 @@ class Remedies:
         running = np.convolve(rejections, window)[: len(waiting)]
         return float((waiting + running)[is_active].mean())
 
-    def _add_amount(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
-        """Add enough for the largest request. Beyond that, at most double the highest usage."""
+    def _add_amount(
+        self, cause: Blocker, rows: Sequence[Blocked], members: float, room: float = 0
+    ) -> Bottleneck:
+        """Add what the largest request needs beyond `room`. For a backlog, at most double the usage."""
         kind = cause.kind
         usage = self._usage
         used_key = (requested_kind(kind),)
@@ -111,10 +114,9 @@ class Remedies:
         if providers := causes.providers_of(cause):
             registered = filter(None, map(self._inventory.fleet.find, providers))
             used = min(used, sum(dict(each.capacity).get(kind, 0) for each in registered))
-        largest = max(each.need.amount(kind) * each.need.members for each in rows)
-        increase = math.ceil(
-            round(max(min(unmet, used, self._find_headroom(cause)), largest) / unit_scale(kind), 6)
-        )
+        backlog = min(unmet - room, used, self._find_headroom(cause))
+        lacking = max(backlog, _largest_amount(kind, rows) - room)
+        increase = math.ceil(round(lacking / unit_scale(kind), 6))
         amount = describe_amount(kind, increase, " or ".join(split_name(cause)[2]))
         return Bottleneck(increase=increase, suggestion=describe_remedy(cause, amount))
 
@@ -129,8 +131,10 @@ class Remedies:
 
     def _raise_limit(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         """Also raise the other limits, and relieve the fleet, that would block the same requests."""
-        found = self._add_amount(cause, rows, members)
-        admitted = found.increase * unit_scale(cause.kind) / rows[0].need.amount(cause.kind)
+        room = self._find_room(cause, rows)
+        found = self._add_amount(cause, rows, members, room)
+        usable = found.increase * unit_scale(cause.kind) + room
+        admitted = usable / rows[0].need.amount(cause.kind)
         for other, shortfall in self._find_next_limits(cause, rows[0], admitted):
             amount = describe_amount(other.kind, math.ceil(shortfall / unit_scale(other.kind)))
             found.suggestion += f" and the {describe_cause(other)} by {amount}"
@@ -140,12 +144,18 @@ class Remedies:
         if delays.pop("", 0) < delays.total():
             ((key, _),) = delays.most_common(1)
             rows = [each for each in rows if each.fleet == key]
-            admitted = found.increase * unit_scale(cause.kind) / rows[0].need.amount(cause.kind)
+            admitted = usable / rows[0].need.amount(cause.kind)
             also = self._relieve_fleet(Blocker.decode(key), rows, min(members, admitted))
             found.suggestion += f" and, as the fleet was short too, {also.suggestion}"
             found.add_nodes = also.add_nodes
             found.like_node = also.like_node
         return found
+
+    def _find_room(self, cause: Blocker, rows: Sequence[Blocked]) -> float:
+        is_active = self._blocked_steps[cause.encode()].sum(axis=0) > 0
+        room = find_room(self._model, cause, rows[0].form.path, is_active, self._step_ms)
+        # If all requests would have fitted, the limit has changed, or a booking took the room.
+        return room if room < _largest_amount(cause.kind, rows) else 0
 
     def _find_next_limits(
         self, cause: Blocker, blocked: Blocked, members: float
@@ -223,10 +233,12 @@ class Remedies:
         per_node = np.zeros((len(movable), len(inventory.is_template)))
         for counts, nodes in zip(per_node, candidates, strict=True):
             counts[nodes.rows] = nodes.members(nodes.capacity)
-        if not per_node.any():
+        is_addable = inventory.addable()
+        if not per_node[:, is_addable].any():
             return self._add_amount(cause, rows, members)
         delays = np.array(list(map(self._delay, movable)))
         ranked = np.concatenate([each.ranked() for each in candidates])
+        ranked = ranked[is_addable[ranked]]
         row = int(ranked[(delays.round() @ (per_node > 0))[ranked].argmax()])
         suits = per_node[:, row] > 0
         shares = 1 / per_node[suits, row]
@@ -254,6 +266,10 @@ class Remedies:
     def _find(self, cause: Blocker, blocked: Blocked) -> Candidates:
         inventory = self._inventory
         return Candidates(inventory, blocked.need, cause.kind, inventory.open_to(blocked.form.path))
+
+
+def _largest_amount(kind: str, rows: Sequence[Blocked]) -> int:
+    return max(each.need.amount(kind) * each.need.members for each in rows)
 
 
 def _is_pinned(blocked: Blocked) -> bool:

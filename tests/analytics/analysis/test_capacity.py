@@ -21,6 +21,7 @@ from raftalloc.core.model.commands import (
     Uncordon,
 )
 from raftalloc.core.model.fleet.pools import SetPool
+from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.replay.counterfactual.effect import replay_relief
 from tests.analytics.analysis.advice import causes, costs, for_pool, in_pool, outlook, removals
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
@@ -454,3 +455,44 @@ def test_the_forecast_has_a_shortage_that_a_quota_hides():
     assert outlook(log, "cpu").kinds[0].shortages == [
         "cpu capacity, besides the cpu limit of quota a"
     ]
+
+
+@pytest.mark.parametrize("waits", [WAITS, {}], ids=["waits", "rejected"])
+@pytest.mark.parametrize(
+    ("limit", "used", "increase"), [(7, 4, 1), (3, 0, 1), (7, 6, 3), (4, 4, 4)]
+)
+@pytest.mark.parametrize("rule", ["quota", "agent_limit"])
+def test_the_room_under_a_limit_counts(rule, limit, used, increase, waits):
+    per_agent = quota_with("q", agent_limits=(("cpu", limit * 1000),))
+    setup = [*nodes(4), quota("q", cpu=limit * 1000) if rule == "quota" else per_agent]
+    holders = [allocate("q", cpu=used * 1000)] if used else []
+    (found,) = causes(held(setup, *holders, allocate("q", cpu=4000, **waits)))
+    assert (found.cause, found.increase) == (rule, increase)
+
+
+def test_a_brief_peak_leaves_no_more_room_than_it_did():
+    jobs = allocate("q", cpu=6000, duration_ms=35_000), allocate("q", cpu=4000)
+    assert causes(held([*nodes(4), quota("q", cpu=7000)], *jobs))[0].increase == 3
+
+
+def test_a_backlog_gets_more_than_its_first_request_lacks():
+    jobs = allocate("q", cpu=4000), allocate("q", cpu=4000, count=5, **WAITS)
+    assert causes(held([*nodes(4), quota("q", cpu=7000)], *jobs))[0].increase == 4
+
+
+def test_a_node_in_service_is_the_template():
+    jobs = allocate(cpu=8000, count=3), allocate(cpu=4000)
+    log = held([node("old", cpu=16_000), node("new", cpu=8000)], *jobs, until=HOUR)
+    log.at(HOUR + 1, Cordon("old"))
+    assert causes(log)[0].suggestion == "add 1 node like new (8 cores)"
+
+
+@pytest.mark.parametrize(
+    ("cpu", "suggestion"),
+    [(2000, "raise the maximum size of pool cloud by 1 node (2 cores)"), (4000, "add 4 cores")],
+)
+def test_an_elastic_pool_grows_by_its_present_template(cpu, suggestion):
+    before = SetPool("cloud", capacity=(("cpu", 4000),), max_nodes=1)
+    after = SetPool("cloud", capacity=(("cpu", 2000),), max_nodes=1, version=ANY_VERSION)
+    fleet = [before, node("n", cpu=4000, **in_pool("cloud")), after]
+    assert causes(held(fleet, allocate(cpu=4000), allocate(cpu=cpu)))[0].suggestion == suggestion

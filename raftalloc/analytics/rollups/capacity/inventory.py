@@ -149,6 +149,14 @@ class Inventory:
     def is_elastic(self, pool: str) -> bool:
         return pool in self.pools and bool(self.pools[pool].capacity)
 
+    def addable(self) -> Array:
+        """Return a mask of the rows of which copies can be added. An elastic pool adds its template."""
+        mask: Array = np.ones_like(self.is_template)
+        for pool in filter(self.is_elastic, self.pools):
+            mask[list(self.fleet.members(pool))] = False
+        mask |= self.is_template
+        return mask
+
     def growth(self, pool: str) -> int:
         """Return the number of nodes that an elastic pool may still add."""
         rows = list(self.fleet.members(pool))
@@ -351,9 +359,11 @@ class Candidates:
         return members
 
     def ranked(self) -> Array:
-        """Return the rows, the best to add more of first: no needless GPUs, then most members."""
+        """Return the rows, the best to add more of first: in service, no needless GPUs, most members."""
         fleet = self._inventory.fleet
         wastes_gpus = fleet.model_mask(())[self.rows, 0] & (GPU not in self.kinds)
-        keys = fleet.serial[self.rows], self.is_template, -self.members(self.capacity), wastes_gpus
+        is_retired = ~(self.is_ready | self.is_template)
+        members = self.members(self.capacity)
+        keys = fleet.serial[self.rows], self.is_template, -members, wastes_gpus, is_retired
         rows: Array = self.rows[np.lexsort(keys)]
         return rows
