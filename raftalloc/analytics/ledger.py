@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.model.accounting.pricing import split_price_class
+from raftalloc.values.groupings import DAY
 
 TEAM: Final = "team"
 AGENT_TYPE: Final = "agent_type"
@@ -31,7 +32,7 @@ WORKFLOW: Final = "workflow"
 NODE: Final = "node"
 KIND: Final = "kind"
 CAUSE: Final = "cause"
-GROUPINGS: Final = (TEAM, AGENT_TYPE, AGENT, WORKFLOW, NODE, KIND, CAUSE)
+GROUPINGS: Final = (TEAM, AGENT_TYPE, AGENT, WORKFLOW, NODE, KIND, CAUSE, DAY)
 
 USED: Final = "used"
 RESERVED: Final = "reserved"
@@ -45,6 +46,11 @@ MIGRATION: Final = "migration"
 
 GROUPS_MAX: Final = 10_000
 
+Group = tuple[str, ...]
+"""A value for each of a report's one or two groupings."""
+LineKey = tuple[Group, str, str, str]
+"""(group, account, kind, node class)."""
+
 
 @dataclass(frozen=True, slots=True)
 class LedgerLine:
@@ -55,12 +61,22 @@ class LedgerLine:
     kind: str
     node_class: str
     unit_ms: int
+    subgroup: str = ""
 
 
 def merge_gpu_models(lines: list[LedgerLine]) -> list[LedgerLine]:
     """Sum lines by price class into lines by node class."""
-    totals: Counter[tuple[str, str, str, str]] = Counter()
+    totals: Counter[LineKey] = Counter()
     for line in lines:
         node_class, _ = split_price_class(line.node_class)
-        totals[line.group, line.account, line.kind, node_class] += line.unit_ms
-    return [LedgerLine(*key, units) for key, units in sorted(totals.items()) if units]
+        totals[(line.group, line.subgroup), line.account, line.kind, node_class] += line.unit_ms
+    return to_lines(totals)
+
+
+def to_lines(totals: Counter[LineKey]) -> list[LedgerLine]:
+    """Return the totals that are not 0, in order."""
+    return [
+        LedgerLine(group, account, kind, node_class, units, *subgroup)
+        for ((group, *subgroup), account, kind, node_class), units in sorted(totals.items())
+        if units
+    ]

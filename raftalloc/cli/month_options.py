@@ -21,15 +21,16 @@ class MonthOptions:
     timezone: Annotated[
         str,
         typer.Option(
-            metavar="ZONE", help="Time zone of --month. Default: that of `price set`, or UTC."
+            metavar="ZONE",
+            help="Time zone of --month and --by day. Default: that of `price set`, or UTC.",
         ),
     ] = ""
 
-    def check(self, *, has_period: bool) -> None:
+    def check(self, *, has_period: bool, has_days: bool = False) -> None:
         """Raise InvalidRequest for an option that would have no effect."""
         if self.month and has_period:
             problem = "cannot be combined with --since or --until"
             raise InvalidRequest("month", problem, "give the period in one way")
-        if self.timezone and not self.month:
+        if self.timezone and not (self.month or has_days):
             remedy = "add --month, or name the zone in a time: '2026-11-01 00:00 Europe/Berlin'"
             raise InvalidRequest("timezone", "applies only to a month", remedy)

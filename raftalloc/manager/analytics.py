@@ -10,11 +10,12 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import TokenRates, build_price_list
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
+from raftalloc.values.groupings import split_groupings
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from raftalloc.replay.counterfactual.effect import ReplayEffect
     from raftalloc.values.quantities import Amount
@@ -164,7 +165,7 @@ class AnalyticsMixin(UsageMixin):
 
     async def analyze_cost(
         self,
-        by: str = "team",
+        by: str | Sequence[str] = "team",
         *,
         since: Duration | Timestamp = "30d",
         until: Duration | Timestamp | None = None,
@@ -178,21 +179,24 @@ class AnalyticsMixin(UsageMixin):
         """Price usage and API tokens with the prices from `set_prices`.
 
         Args:
-            by: Field to group by: "team", "agent_type", "agent", "workflow", "pool", "kind" or "model".
+            by: Field to group by: "team", "agent_type", "agent", "workflow", "pool", "kind",
+                "model" or "day", or two of them. The second is each group's `subgroup`.
             since: Start of the period: a timestamp, or a duration before now.
             until: End of the period, in the same form. Defaults to now.
             quota: Count only the work in this quota's subtree.
             pool: Count only this pool's nodes, the work on them and the requests for them.
             month: A calendar month in place of `since` and `until`: "2026-11", "this" or "last".
-            timezone: IANA time zone of `month` and `daily`. Defaults to the price list's.
+            timezone: IANA time zone of `month` and of days. Defaults to the price list's.
             workflow: Count only this workflow.
             daily: Also return the cost of each day.
 
         Returns:
             The cost of each group, the usage that has no price, and the largest savings.
         """
+        by, then_by = split_groupings(by)
         request = analytics_pb2.CostRequest(
             by=check_name(by, field="by"),
+            then_by=check_name(then_by, field="by", optional=True),
             month=check_name(month, field="month", optional=True),
             timezone=check_name(timezone, field="timezone", optional=True),
             workflow=check_name(workflow, field="workflow", optional=True),

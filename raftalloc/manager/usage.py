@@ -28,7 +28,7 @@ from raftalloc.values.times import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 
 HISTORY_MAX: Final = 1000
@@ -60,7 +60,7 @@ class UsageMixin(ManagerBase):
 
     async def usage_report(
         self,
-        by: str = "team",
+        by: str | Sequence[str] = "team",
         *,
         since: Duration | Timestamp = "24h",
         until: Timestamp | None = None,
@@ -72,8 +72,8 @@ class UsageMixin(ManagerBase):
         """Report resource usage and cost over a time range.
 
         Args:
-            by: Field to group by: "team", "agent_type", "agent", "workflow", "node", "kind" or
-                "cause".
+            by: Field to group by: "team", "agent_type", "agent", "workflow", "node", "kind",
+                "cause" or "day", or two of them. Days are in the price list's time zone.
             since: Start of the range: a timestamp, or a duration before now.
             until: Timestamp that ends the range. Defaults to now.
             level: Depth in the quota tree that defines a team; 1 means the children of the root.

@@ -58,6 +58,11 @@ def month_name(at_ms: int, zone: str) -> str:
     return f"{_date(at_ms, zone):%Y-%m}"
 
 
+def day_name(at_ms: int, zone: str) -> str:
+    """Return the day that contains a time, such as `2026-11-30`."""
+    return _date(at_ms, zone).isoformat()
+
+
 def day_starts(from_ms: int, until_ms: int, zone: str) -> Iterator[int]:
     """Yield the start of the day that contains `from_ms`, and of later ones before `until_ms`."""
     day = _date(from_ms, zone)

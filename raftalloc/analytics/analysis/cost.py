@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from raftalloc.analytics.analysis import idle
-from raftalloc.analytics.analysis.history import History, View, unit_hours
+from raftalloc.analytics.analysis.history import Group, History, View, unit_hours
 from raftalloc.analytics.analysis.removals import KeptNodes, idle_savings
 from raftalloc.analytics.analysis.sizes import REDUCE, suggest_sizes
 from raftalloc.analytics.analysis.wording import describe_amount
@@ -33,7 +33,7 @@ from raftalloc.analytics.rollups.measures import (
     TEAM,
     WORKFLOW,
 )
-from raftalloc.analytics.rollups.reader import Reader
+from raftalloc.analytics.rollups.reader import COARSE_DAYS_WARNING, Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.accounting.billing import (
     COST_NANOS,
@@ -54,10 +54,14 @@ from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.core.quota.spending import weigh
+from raftalloc.values.groupings import DAY, grouped_fields
+from raftalloc.values.zones import day_name, day_starts
 
-GROUPINGS: Final = ("team", "agent_type", "agent", "workflow", "pool", KIND, MODEL)
+GROUPINGS: Final = ("team", "agent_type", "agent", "workflow", "pool", KIND, MODEL, DAY)
 DEFAULT_PERIOD_MS: Final = 30 * DAY_MS
 GROUPS_MAX: Final = 1_000
+PAIRS_MAX: Final = 50_000
+"""The rows of a report with two groupings, unless each also has daily costs."""
 SAVINGS_MAX: Final = 10
 NO_GROUP: Final = "(none)"
 _FLEET_MEASURES: Final = ("idle", "out_of_service", "capacity", "overdrawn")
@@ -137,27 +141,35 @@ def analyze(
     view: View,
     request: analytics_pb2.CostRequest,
     prices: PricesSet,
-    *,
-    day_starts: Callable[[int, int], Iterable[int]] | None = None,
 ) -> analytics_pb2.CostResponse:
-    """Price the request's period, and each day of it that `day_starts` lists."""
+    """Price the request's period. Days are those of its time zone."""
     view = view._replace(has_fleet=view.has_fleet and not selected_groups(request))
     history = History.for_request(reader, view, request, DEFAULT_PERIOD_MS)
     unpriced: Unpriced = defaultdict(float)
     parts = list(_split_by_price(history, prices, unpriced))
-    days = list(day_starts(history.start_ms, history.until_ms)) if day_starts else []
-    costs: dict[str, analytics_pb2.GroupCost] = defaultdict(
-        lambda: analytics_pb2.GroupCost(daily=[0] * len(days))
+    is_by_day = DAY in (request.by, request.then_by)
+    days = []
+    if request.daily or is_by_day:
+        days = list(day_starts(history.start_ms, history.until_ms, request.timezone))
+    listed_days = days if request.daily else []
+    costs: dict[Group, analytics_pb2.GroupCost] = defaultdict(
+        lambda: analytics_pb2.GroupCost(daily=[0] * len(listed_days))
     )
     bills: dict[BillKey, Bill] = defaultdict(Bill)
     models: ModelCosts = defaultdict(analytics_pb2.GroupCost)
     for part, pricing in parts:
         for at_ms, day in part.split(days[1:]):
-            for name, cost in _price_groups(day, pricing, request, bills, models).items():
-                _add_cost(costs[name], cost)
-                if days:
-                    costs[name].daily[max(0, bisect_right(days, at_ms) - 1)] += cost.total
-    groups = _rank_groups(costs)
+            position = max(0, bisect_right(days, at_ms) - 1)
+            date = day_name(days[position], request.timezone) if is_by_day else ""
+            if is_by_day and day.period().from_ms != at_ms:
+                history.warn(COARSE_DAYS_WARNING)
+            for group, cost in _price_groups(day, pricing, request, bills, models, date).items():
+                _add_cost(costs[group], cost)
+                if listed_days:
+                    costs[group].daily[position] += cost.total
+    groups = _rank_groups(costs, PAIRS_MAX if request.then_by and not request.daily else GROUPS_MAX)
+    if is_by_day:
+        groups.sort(key=lambda each: (each.group == OTHERS, each.group, each.subgroup))
     fleet = _price_fleet(history, parts if view.has_fleet else (), prices)
     savings = [] if selected_groups(request) else list(_usage_savings(history, parts))
     priced = [(part, pricing.resource) for part, pricing in parts]
@@ -181,8 +193,8 @@ def analyze(
         idle_pools=idle.price_pools(history, priced),
         unused_nodes=idle.price_unused_nodes(history, priced, kept),
         timezone=request.timezone,
-        day_start_ms=days,
-        daily=_sum_days(groups) or [0] * len(days),
+        day_start_ms=listed_days,
+        daily=_sum_days(groups) or [0] * len(listed_days),
         unpriced=[
             analytics_pb2.UnpricedUsage(
                 name=name, model=model, detail=detail, amount=amount, unit=unit
@@ -206,7 +218,9 @@ def price_groups_over_time(
     costs: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
     models: ModelCosts = defaultdict(analytics_pb2.GroupCost)
     for part, pricing in _split_by_price(history, prices, defaultdict(float)):
-        for name, cost in _price_groups(part, pricing, request, defaultdict(Bill), models).items():
+        for (name,), cost in _price_groups(
+            part, pricing, request, defaultdict(Bill), models
+        ).items():
             _add_cost(costs[name], cost)
     return costs
 
@@ -268,26 +282,32 @@ def _price_groups(
     request: analytics_pb2.CostRequest,
     bills: dict[BillKey, Bill],
     models: ModelCosts,
-) -> dict[str, analytics_pb2.GroupCost]:
+    date: str = "",
+) -> dict[Group, analytics_pb2.GroupCost]:
     """Return each group's cost, and add to each model's bill and cost.
 
-    By kind, API use goes under its provider.
+    By kind, API use goes under its provider. By day, everything goes under `date`.
     """
-    groups: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
-    by = request.by
+    groups: dict[Group, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
+    fields = grouped_fields(request.by, request.then_by)
     only = selected_groups(request)
-    owner = () if by in (KIND, MODEL) else (by,)
-    usage = history.totals(("allocated", "reserved"), (*owner, KIND, PRICE_CLASS), **only)
-    for key, (allocated, reserved) in usage.items():
-        cost, (kind, node_class) = groups["" if by == MODEL else key[0]], key[-2:]
+    owners = tuple(name for name in fields if name not in (KIND, MODEL, DAY))
+
+    def group_of(names: Iterable[str], kind: str, model: str) -> analytics_pb2.GroupCost:
+        values = {KIND: kind, MODEL: model, DAY: date, **dict(zip(owners, names, strict=False))}
+        return groups[tuple(values[name] for name in fields)]
+
+    usage = history.totals(("allocated", "reserved"), (*owners, KIND, PRICE_CLASS), **only)
+    for (*names, kind, node_class), (allocated, reserved) in usage.items():
+        cost = group_of(names, kind, "")
         cost.allocated += pricing.resource(kind, node_class, allocated)
         cost.reserved += pricing.resource(kind, node_class, reserved)
         cost.incomplete |= not pricing.check_resource(kind, node_class, allocated + reserved)
-    calls = history.totals(BILL_MEASURES, (*owner, *BILL_DIMENSIONS), **only)
-    for (name, provider, model), bill in collect_bills(calls.items()).items():
+    calls = history.totals(BILL_MEASURES, (*owners, *BILL_DIMENSIONS), **only)
+    for (*names, provider, model), bill in collect_bills(calls.items()).items():
         cost = analytics_pb2.GroupCost()
         pricing.add_bill(cost, provider, model, bill)
-        _add_cost(groups[{KIND: provider, MODEL: model}.get(by, name)], cost)
+        _add_cost(group_of(names, provider, model), cost)
         _add_cost(models[provider, model], cost)
         bills["", provider, model].add(bill.counts, bill.estimated)
     for cost in groups.values():
@@ -308,17 +328,25 @@ def _sum_days(groups: Iterable[analytics_pb2.GroupCost]) -> list[float]:
     return [sum(day) for day in zip(*(each.daily for each in groups), strict=True)]
 
 
-def _rank_groups(groups: Mapping[str, analytics_pb2.GroupCost]) -> list[analytics_pb2.GroupCost]:
-    """Sort the groups by cost, and combine those beyond `GROUPS_MAX`."""
-    for name, cost in groups.items():
-        cost.group = name or NO_GROUP
+def _rank_groups(
+    groups: Mapping[Group, analytics_pb2.GroupCost], most: int
+) -> list[analytics_pb2.GroupCost]:
+    """Sort the groups by cost, and combine those beyond `most`."""
+    for names, cost in groups.items():
+        cost.group, *subgroup = (name or NO_GROUP for name in names)
+        cost.subgroup = "".join(subgroup)
         cost.estimated = max(0.0, cost.estimated)
     ranked = sorted(
-        groups.values(), key=lambda each: (each.group == OTHERS, -each.total, each.group)
+        groups.values(),
+        key=lambda each: (each.group == OTHERS, -each.total, each.group, each.subgroup),
     )
-    if len(ranked) > GROUPS_MAX:
-        rest = ranked[GROUPS_MAX - 1 :]
-        ranked[GROUPS_MAX - 1 :] = [analytics_pb2.GroupCost(group=OTHERS, daily=_sum_days(rest))]
+    if len(ranked) > most:
+        rest = ranked[most - 1 :]
+        ranked[most - 1 :] = [
+            analytics_pb2.GroupCost(
+                group=OTHERS, subgroup=rest[0].subgroup and OTHERS, daily=_sum_days(rest)
+            )
+        ]
         for cost in rest:
             _add_cost(ranked[-1], cost)
     return ranked

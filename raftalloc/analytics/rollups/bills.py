@@ -26,8 +26,8 @@ BILL_MEASURES: Final = tuple(
 )
 BILL_DIMENSIONS: Final = (measures.PROVIDER, measures.MODEL, measures.KIND)
 
-BillKey = tuple[str, str, str]
-"""(group, provider, model)."""
+BillKey = tuple[str, ...]
+"""(group, provider, model), or (group, subgroup, provider, model)."""
 
 
 @dataclass(slots=True)
@@ -43,11 +43,11 @@ class Bill:
 
 
 def collect_bills(rows: Iterable[tuple[Sequence[str], Sequence[int]]]) -> dict[BillKey, Bill]:
-    """Sum rows of `BILL_MEASURES`, grouped by an optional owner and then by `BILL_DIMENSIONS`."""
+    """Sum rows of `BILL_MEASURES`, grouped by up to two owners and then by `BILL_DIMENSIONS`."""
     bills: dict[BillKey, Bill] = defaultdict(Bill)
     unmetered: dict[BillKey, Counter[str]] = defaultdict(Counter)
     for (*owner, provider, model, dimension), (billed, estimated, charged, metered) in rows:
-        key = "".join(owner), provider, model
+        key = *(owner or [""]), provider, model
         if billed or estimated:
             bills[key].add({dimension: billed}, {dimension: estimated})
         if charged > metered:
@@ -59,12 +59,13 @@ def collect_bills(rows: Iterable[tuple[Sequence[str], Sequence[int]]]) -> dict[B
 
 
 def bills_to_proto(bills: Mapping[BillKey, Bill]) -> Iterator[ledger_pb2.ApiUsage]:
-    for (group, provider, model), bill in sorted(bills.items()):
+    for (group, *subgroup, provider, model), bill in sorted(bills.items()):
         counts = _plain(bill.counts)
         estimated = _plain(bill.estimated)
         for dimension in filter(counts.get, BILLED_DIMENSIONS):
             yield ledger_pb2.ApiUsage(
                 group=group,
+                subgroup="".join(subgroup),
                 provider=provider,
                 model=model,
                 dimension=dimension,

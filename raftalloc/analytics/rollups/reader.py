@@ -69,6 +69,8 @@ _MERGED_WARNING: Final = (
     f"there were too many {{}}s to keep apart, so some are combined as {OTHERS}"
 )
 
+COARSE_DAYS_WARNING: Final = "some days begin before local midnight: finer data is no longer kept"
+
 Totals = dict[tuple[int, tuple[Value, ...]], int]
 """Values by the start of their step and their group."""
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.analytics import ledger
-from raftalloc.analytics.ledger import LedgerLine
+from raftalloc.analytics.ledger import Group, LedgerLine, LineKey
 from raftalloc.analytics.payers import split_evenly
 from raftalloc.analytics.rates import SUM, Rates, to_micros
 from raftalloc.analytics.rollups import measures
@@ -23,11 +23,13 @@ from raftalloc.analytics.rollups.facts import Admission
 from raftalloc.analytics.rollups.frames import Value
 from raftalloc.analytics.rollups.measures import HEIRS, KIND, OTHERS, PRICE_CLASS, SHAPE
 from raftalloc.analytics.rollups.query import Query
-from raftalloc.analytics.rollups.reader import Period, Reader, merge_warnings
+from raftalloc.analytics.rollups.reader import COARSE_DAYS_WARNING, Period, Reader, merge_warnings
 from raftalloc.analytics.rollups.selection import Selection
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.resources.custom_kinds import is_cache_subtype
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.groupings import DAY, grouped_fields
+from raftalloc.values.zones import day_name, day_starts
 
 _ACCOUNTS: Final = {
     ledger.USED: measures.ALLOCATED.name,
@@ -43,14 +45,14 @@ _HOLDERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Usage in unit-ms, and costs in millionths by (group, account).
+    """Usage in unit-ms, and costs in millionths by (group, any subgroup, account).
 
     A tenant sees only its own lines, and only the capacity of its pools.
     """
 
     period: Period
     lines: list[LedgerLine]
-    costs: dict[tuple[str, str], int]
+    costs: dict[tuple[str, ...], int]
     capacity: dict[str, int]
     overdrawn: dict[str, int]
     warnings: list[str]
@@ -59,18 +61,27 @@ class Report:
 
 
 def build_report(
-    reader: Reader, by: str, from_ms: int, until_ms: int, *, level: int, rates: Rates | None
+    reader: Reader,
+    by: str,
+    from_ms: int,
+    until_ms: int,
+    *,
+    level: int,
+    rates: Rates | None,
+    then_by: str = "",
+    zone: str = "",
 ) -> Report:
-    """Report a period, grouped by one of `ledger.GROUPINGS`. Raises InvalidRequest."""
-    source = _Source(reader, by, reader.resolve(from_ms, until_ms), level)
-    totals: Counter[tuple[str, str, str, str]] = Counter()
+    """Report a period, grouped by one or two of `ledger.GROUPINGS`. Raises InvalidRequest."""
+    fields = grouped_fields(by, then_by)
+    source = _Source(reader, fields, reader.resolve(from_ms, until_ms), level, zone)
+    totals: Counter[LineKey] = Counter()
     for account, measure in _ACCOUNTS.items():
         for group, heirs, (kind, node_class), units in source.read(
             account, measure, KIND, PRICE_CLASS
         ):
-            for payer, share in split_evenly(group, heirs, units):
+            for payer, share in source.split(group, heirs, units):
                 totals[payer, account, kind, node_class] += share
-    lines = [LedgerLine(*key, units) for key, units in sorted(totals.items()) if units]
+    lines = ledger.to_lines(totals)
     capacity, overdrawn = map(source.by_kind, (measures.CAPACITY.name, measures.OVERDRAWN.name))
     is_scoped = not reader.visibility.is_cluster_wide
     if not is_scoped:
@@ -78,7 +89,7 @@ def build_report(
     costs = {}
     warnings = list(source.period.warnings)
     if rates is not None:
-        costs = _price(source, lines, rates)
+        costs = _price(source, totals, rates)
         supplied = {(line.kind, line.node_class): line for line in lines}
         used = {(line.kind, line.node_class): line for line in lines if line.account in _HOLDERS}
         warnings += rates.warnings(supplied, used)
@@ -91,32 +102,48 @@ def build_report(
 class _Source:
     """Reads measures for one report, so that all of them name the same groups."""
 
-    def __init__(self, reader: Reader, by: str, period: Period, level: int) -> None:
+    def __init__(self, reader: Reader, by: Group, period: Period, level: int, zone: str) -> None:
         self._reader = reader
         self._by = by
         self._level = level
         self._admission = Admission()
         self.period = period
         self.warnings: dict[str, None] = {}
+        self._parts = self._split_days(zone) if DAY in by else {"": period}
 
     def read(
         self, account: str, measure: str, *details: str
-    ) -> Iterator[tuple[str, tuple[str, ...], tuple[Value, ...], int]]:
+    ) -> Iterator[tuple[Group, tuple[str, ...], tuple[Value, ...], int]]:
         """Yield (group, the quotas that share its usage, the values of `details`, amount)."""
         by = self._by
         is_reserved = account == ledger.RESERVED
-        is_shared = is_reserved and by == ledger.AGENT_TYPE
-        dimensions = (by, *details, *([HEIRS] if is_shared else []))
-        for values, amount in self._totals(measure, tuple(dict.fromkeys(dimensions))):
-            group = ledger.RESERVED if is_reserved and by == ledger.CAUSE else values[by]
+        is_shared = is_reserved and ledger.AGENT_TYPE in by
+        dimensions = (*by, *details, *([HEIRS] if is_shared else []))
+        for values, amount in self._totals(measure, dimensions):
+            if is_reserved:
+                values[ledger.CAUSE] = ledger.RESERVED
+            group = tuple(values[name] for name in by)
             yield group, values.get(HEIRS, ()), tuple(values[name] for name in details), amount
 
+    def split(
+        self, group: Group, heirs: tuple[str, ...], amount: int
+    ) -> Iterator[tuple[Group, int]]:
+        """Divide an amount among the agent types that share it, if any do."""
+        if not heirs:
+            yield group, amount
+            return
+        position = self._by.index(ledger.AGENT_TYPE)
+        for heir, share in split_evenly(group[position], heirs, amount):
+            yield (*group[:position], heir, *group[position + 1 :]), share
+
     def bills(self) -> dict[BillKey, Bill]:
-        owner = () if self._by in (ledger.KIND, ledger.NODE, ledger.CAUSE) else (self._by,)
+        owners = [name for name in self._by if name not in (ledger.KIND, ledger.NODE, ledger.CAUSE)]
         rows: dict[tuple[str, ...], list[int]] = {}
         for position, measure in enumerate(BILL_MEASURES):
-            for values, amount in self._totals(measure, (*owner, *BILL_DIMENSIONS)):
-                rows.setdefault(tuple(values.values()), [0] * len(BILL_MEASURES))[position] = amount
+            for values, amount in self._totals(measure, (*owners, *BILL_DIMENSIONS)):
+                group = (values[name] if name in owners else "" for name in self._by)
+                key = (*group, *(values[name] for name in BILL_DIMENSIONS))
+                rows.setdefault(key, [0] * len(BILL_MEASURES))[position] = amount
         return collect_bills(rows.items())
 
     def shared_caches(self, kinds: Iterable[str]) -> set[str]:
@@ -125,17 +152,37 @@ class _Source:
         return {kind for kind in kinds if is_cache_subtype(kind) and scope(kind) == PROVIDER}
 
     def by_kind(self, measure: str) -> dict[str, int]:
-        return {values[KIND]: amount for values, amount in self._totals(measure, (KIND,))}
+        totals = Counter[str]()
+        for values, amount in self._totals(measure, (KIND,)):
+            totals[values[KIND]] += amount
+        return dict(totals)
 
     def _totals(
         self, measure: str, dimensions: tuple[str, ...]
     ) -> Iterator[tuple[dict[str, Value], int]]:
-        query = Query((measure,), self.period.from_ms, group_by=dimensions, level=self._level)
+        stored = tuple(name for name in dict.fromkeys(dimensions) if name != DAY)
+        query = Query((measure,), self.period.from_ms, group_by=stored, level=self._level)
         selection = Selection(query, self._reader.visibility)
-        totals = self._reader.totals(measure, selection, self.period, self._admission)
+        for day, part in self._parts.items():
+            totals = self._reader.totals(measure, selection, part, self._admission)
+            for (_, group), amount in totals.items():
+                yield {DAY: day, **dict(zip(stored, group, strict=True))}, amount
         self.warnings.update(dict.fromkeys(merge_warnings(selection)))
-        for (_, group), amount in totals.items():
-            yield dict(zip(dimensions, group, strict=True)), amount
+
+    def _split_days(self, zone: str) -> dict[str, Period]:
+        """Cut the period as near to each local midnight as the rollups allow."""
+        period = self.period
+        first_ms = max(period.from_ms, self._reader.query(Query((), 0)).first_ms or period.until_ms)
+        first_day, *later_days = day_starts(first_ms, period.until_ms, zone)
+        parts = {}
+        name, rest = day_name(first_day, zone), period
+        for midnight_ms in later_days:
+            cut_ms = max(rest.from_ms, self._reader.resolve(midnight_ms, 0).from_ms)
+            if cut_ms != midnight_ms:
+                self.warnings[COARSE_DAYS_WARNING] = None
+            parts[name] = replace(rest, until_ms=cut_ms, ends_now=False)
+            name, rest = day_name(midnight_ms, zone), replace(rest, from_ms=cut_ms)
+        return {**parts, name: rest}
 
 
 def _check_balance(lines: list[LedgerLine], supplied: Counter[str]) -> None:
@@ -146,13 +193,12 @@ def _check_balance(lines: list[LedgerLine], supplied: Counter[str]) -> None:
     assert posted == supplied, f"the ledger does not balance: {posted} against {supplied}"
 
 
-def _price(source: _Source, lines: list[LedgerLine], rates: Rates) -> dict[tuple[str, str], int]:
-    scaled: Counter[tuple[str, str]] = Counter()
-    for line in lines:
-        if rates.mode == SUM or line.account not in _HOLDERS:
-            cost = rates.scaled_cost(line.kind, line.node_class, line.unit_ms)
-            scaled[line.group, line.account] += cost
-    shared = source.shared_caches({line.kind for line in lines})
+def _price(source: _Source, totals: Counter[LineKey], rates: Rates) -> dict[tuple[str, ...], int]:
+    scaled: Counter[tuple[str, ...]] = Counter()
+    for (group, account, kind, node_class), unit_ms in totals.items():
+        if unit_ms and (rates.mode == SUM or account not in _HOLDERS):
+            scaled[*group, account] += rates.scaled_cost(kind, node_class, unit_ms)
+    shared = source.shared_caches({kind for _, _, kind, _ in totals})
     for account, measure in _HOLDERS.items() if rates.mode != SUM else ():
         for group, heirs, (shape,), held_ms in source.read(account, measure, SHAPE):
             if shape == OTHERS:
@@ -162,6 +208,6 @@ def _price(source: _Source, lines: list[LedgerLine], rates: Rates) -> dict[tuple
                     f"more than {ledger.GROUPS_MAX:,} different sizes",
                     "use 'sum' billing or another period",
                 )
-            for payer, share in split_evenly(group, heirs, rates.bill(shape, shared) * held_ms):
-                scaled[payer, account] += share
+            for payer, share in source.split(group, heirs, rates.bill(shape, shared) * held_ms):
+                scaled[*payer, account] += share
     return {key: to_micros(total) for key, total in sorted(scaled.items())}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Context, Decimal
 from fractions import Fraction
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.groupings import split_groupings
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.numbers import check_integer
 from raftalloc.values.prices import PICO, parse_price
@@ -41,6 +42,7 @@ class UsageLine:
         hours: Usage in unit-hours, such as core-hours. API quota is measured in requests per
             minute, so one unit-hour is 60 requests.
         unit: Display unit of `hours`.
+        subgroup: Value of the second grouping field, if there is one.
     """
 
     group: str
@@ -50,6 +52,7 @@ class UsageLine:
     unit_ms: int
     hours: Fraction
     unit: str
+    subgroup: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +66,8 @@ class UsageReport:
         since: Start of the period.
         until: End of the period.
         lines: Usage by group, account and kind.
-        costs: Cost by (group, account), if rates were given.
+        costs: Cost by (group, account), or with two groupings by (group, subgroup, account), if
+            rates were given.
         capacity: Fleet capacity in unit-hours, by kind.
         overdrawn: Unit-hours held in excess of a reduced node capacity, by kind.
         index: Log index of the report.
@@ -71,13 +75,14 @@ class UsageReport:
         complete_from: Time from which nothing is missing; `since` if the report is complete.
         scoped: Whether it has only the caller's quotas and pools, and so need not balance.
         api_usage: Billed requests and tokens by group, provider, model and dimension.
+        then_by: Second grouping field, or empty.
     """
 
     by: str
     since: datetime | None
     until: datetime | None
     lines: tuple[UsageLine, ...]
-    costs: Mapping[tuple[str, str], Decimal]
+    costs: Mapping[tuple[str, ...], Decimal]
     capacity: Mapping[str, Fraction]
     overdrawn: Mapping[str, Fraction]
     index: int
@@ -85,16 +90,18 @@ class UsageReport:
     complete_from: datetime | None = None
     scoped: bool = False
     api_usage: tuple[ledger_pb2.ApiUsage, ...] = ()
+    then_by: str = ""
 
     @classmethod
-    def of(cls, by: str, answer: ledger_pb2.ReportResponse) -> UsageReport:
+    def of(cls, by: str | Sequence[str], answer: ledger_pb2.ReportResponse) -> UsageReport:
         """Convert from the protobuf response to a report grouped by `by`."""
+        by, then_by = split_groupings(by)
         return cls(
             by,
             to_datetime(answer.from_ms),
             to_datetime(answer.until_ms),
             tuple(map(_line_from_proto, answer.lines)),
-            {(each.group, each.account): _to_cost(each) for each in answer.costs},
+            {(*group_names(each, then_by), each.account): _to_cost(each) for each in answer.costs},
             {
                 each.kind: _to_unit_hours(
                     _join(
@@ -123,11 +130,19 @@ class UsageReport:
             to_datetime(answer.complete_from_ms or answer.from_ms),
             answer.scoped,
             tuple(answer.api_usage),
+            then_by,
         )
 
 
+def group_names(
+    row: UsageLine | ledger_pb2.ReportCost | ledger_pb2.ApiUsage, then_by: str
+) -> tuple[str, ...]:
+    """Return a row's value for each grouping field of its report."""
+    return (row.group, row.subgroup) if then_by else (row.group,)
+
+
 def build_report_request(
-    by: str,
+    by: str | Sequence[str],
     since: Timestamp | int,
     until: Timestamp | int | None = None,
     *,
@@ -141,8 +156,10 @@ def build_report_request(
     prices per unit-hour, by kind or by kind and node class, with "" as the default class: `{"cpu":
     "0.04", "gpu": {"": 2, "a100": "3.5"}}`.
     """
+    by, then_by = split_groupings(by)
     return ledger_pb2.ReportRequest(
         by=by,
+        then_by=then_by,
         from_ms=check_integer(since, field="since")
         if isinstance(since, int)
         else to_epoch_ms(since, field="since", past=True),
@@ -200,6 +217,7 @@ def _line_from_proto(line: ledger_pb2.ReportLine) -> UsageLine:
         unit_ms,
         _to_unit_hours(unit_ms, line.scale),
         f"{display_unit(line.kind)} x h",
+        line.subgroup,
     )
 
 

@@ -8,6 +8,7 @@ from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
 from raftalloc.analytics.rates import MODES, PICOS_PER_MICRO, RATE_MAX, SUM, Rates
 from raftalloc.analytics.rollups.bills import bills_to_proto
 from raftalloc.analytics.rollups.history import HistoryQuery
+from raftalloc.analytics.rollups.measures import WIDE_DIMENSIONS
 from raftalloc.api.v1 import events_pb2, ledger_pb2, types_pb2
 from raftalloc.core.columnar.columns import INT64_MAX
 from raftalloc.core.model.quantities import unit_scale
@@ -20,6 +21,7 @@ from raftalloc.server.convert.rollups import (
     describe_gap,
     lost_to_proto,
 )
+from raftalloc.values.zones import parse_zone
 
 if TYPE_CHECKING:
     from raftalloc.analytics.rollups.history import HistoryPage
@@ -44,7 +46,8 @@ class _Usage(NamedTuple):
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:
     """Validate a report request and normalize its keywords. Raises InvalidRequest."""
-    request.by = validation.one_of("by", request.by, GROUPINGS)
+    request.by, request.then_by = parse_groupings(request.by, request.then_by, GROUPINGS)
+    request.timezone = request.timezone and parse_zone(request.timezone)
     check_period(request.from_ms, request.until_ms)
     validation.int_in_range("level", request.level, 0, QUOTA_DEPTH_MAX)
     validation.max_items("rates", request.rates, RATES_MAX)
@@ -61,9 +64,21 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
         )
     mode = validation.one_of("billing", request.billing or SUM, MODES)
     request.billing = mode
-    if mode != SUM and request.by in (KIND, NODE):
-        problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
+    if mode != SUM and (parts := {request.by, request.then_by} & {KIND, NODE}):
+        problem = f"{mode!r} bills whole allocations and cannot be grouped by {min(parts)}"
         raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
+
+
+def parse_groupings(by: str, then_by: str, choices: tuple[str, ...]) -> tuple[str, str]:
+    """Normalize the groupings of a usage or cost report. Raises InvalidRequest."""
+    by = validation.one_of("by", by, choices)
+    then_by = then_by and validation.one_of("then_by", then_by, choices)
+    if then_by == by:
+        return by, ""
+    if by in WIDE_DIMENSIONS and then_by in WIDE_DIMENSIONS:
+        problem = f"cannot combine {by} with {then_by}, because their totals are stored apart"
+        raise InvalidRequest("by", problem, "replace one of them with team, agent_type or day")
+    return by, then_by
 
 
 def team_level(request: ledger_pb2.ReportRequest) -> int:
@@ -95,6 +110,7 @@ def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
         usage = _split_usage(line.unit_ms)
         response.lines.add(
             group=line.group,
+            subgroup=line.subgroup,
             account=line.account,
             kind=line.kind,
             node_class=line.node_class,
@@ -103,10 +119,14 @@ def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
             unit_ms=usage.remainder_ms,
             exact_unit_ms=usage.exact_ms,
         )
-    for (group, account), micros in report.costs.items():
+    for (group, *subgroup, account), micros in report.costs.items():
         exact = str(micros) if micros > INT64_MAX else ""
         response.costs.add(
-            group=group, account=account, micros=min(micros, INT64_MAX), exact_micros=exact
+            group=group,
+            subgroup="".join(subgroup),
+            account=account,
+            micros=min(micros, INT64_MAX),
+            exact_micros=exact,
         )
     for kind in sorted({**report.capacity, **report.overdrawn}):
         capacity = _split_usage(report.capacity.get(kind, 0))

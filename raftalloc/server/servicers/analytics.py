@@ -22,6 +22,7 @@ from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import costs
+from raftalloc.server.convert.reports import parse_groupings
 from raftalloc.server.servicers.spending import budget_balances
 from raftalloc.server.status import rejection_to_error
 from raftalloc.values.kinds import check_registered
@@ -112,7 +113,9 @@ class AnalyticsServicer:
     ) -> analytics_pb2.CostResponse:
         """Price usage with the stored price list."""
         _check_period(request)
-        request.by = validation.one_of("by", request.by or "team", cost.GROUPINGS)
+        request.by, request.then_by = parse_groupings(
+            request.by or "team", request.then_by, cost.GROUPINGS
+        )
         request.timezone = request.timezone and parse_zone(request.timezone)
         if validation.optional_name("month", request.month) and (
             request.from_ms or request.until_ms
@@ -162,9 +165,10 @@ def _check_selection(request: analytics_pb2.CostRequest) -> None:
     selected = cost.selected_groups(request)
     for name, (value,) in selected.items():
         validation.optional_name(name, value)
-    if request.workflow and request.by == "agent":
+    fields = request.by, request.then_by
+    if request.workflow and "agent" in fields:
         raise InvalidRequest("by", "cannot be agent for one workflow", "use agent_type")
-    if request.agent and (request.workflow or request.by == "workflow"):
+    if request.agent and (request.workflow or "workflow" in fields):
         raise InvalidRequest("agent", "cannot be combined with workflows", "use agent_type")
     if validation.duration_ms("line_step_ms", request.line_step_ms) % HOUR_MS:
         raise InvalidRequest("line_step_ms", "is not a whole number of hours", "use 1h or 1d")

@@ -63,6 +63,7 @@ class UsageServicer:
     ) -> ledger_pb2.ReportResponse:
         """Report usage and cost over a period."""
         check_report(request)
+        request.timezone = request.timezone or self._engine.state.prices.timezone
         for rate in request.rates:
             check_registered(rate.kind, self._engine.state.kinds.names, f"rates.{rate.kind}")
         data = await self._rollups.run(call, "report", request.SerializeToString())

@@ -48,6 +48,8 @@ def _report(reader: Reader, data: bytes) -> bytes:
         request.until_ms,
         level=reports.team_level(request),
         rates=reports.parse_rates(request),
+        then_by=request.then_by,
+        zone=request.timezone,
     )
     return reports.report_to_proto(report).SerializeToString()
 

@@ -21,16 +21,18 @@ from raftalloc.cli.connection import Connection, read_command, report_command
 from raftalloc.cli.month_options import MonthOptions
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.client.model import price_tables
-from raftalloc.client.model.usage import UsageReport, build_report_request
+from raftalloc.client.model.usage import UsageReport, build_report_request, group_names
 from raftalloc.config.document import Document
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
+from raftalloc.values.groupings import grouped_fields
 from raftalloc.values.kinds import check_registered
 from raftalloc.values.text import csv_cell, show
 from raftalloc.values.zones import month_bounds
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from fractions import Fraction
 
     from raftalloc.api.v1 import ledger_pb2
@@ -42,7 +44,6 @@ DEFAULT_PERIOD: Final = "24h"
 _BAR_WIDTH: Final = 24
 EMPTY_CELL: Final = "-"
 CSV_COLUMNS: Final = (
-    "group",
     "account",
     "kind",
     "node_class",
@@ -67,6 +68,7 @@ class GroupBy(StrEnum):
     NODE = "node"
     KIND = "kind"
     CAUSE = "cause"
+    DAY = "day"
 
 
 class Billing(StrEnum):
@@ -81,7 +83,10 @@ class Billing(StrEnum):
 def report(
     connection: Connection,
     calendar: MonthOptions,
-    by: Annotated[GroupBy, typer.Option(help="Group rows by this field.")] = GroupBy.TEAM,
+    by: Annotated[
+        list[GroupBy] | None,
+        typer.Option(help="Group rows by this field, or by two. Default: team."),
+    ] = None,
     since: Annotated[
         str,
         typer.Option(
@@ -121,12 +126,15 @@ def report(
     """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
-    calendar.check(has_period=since != DEFAULT_PERIOD or bool(until))
+    fields = by or [GroupBy.TEAM]
+    calendar.check(
+        has_period=since != DEFAULT_PERIOD or bool(until), has_days=GroupBy.DAY in fields
+    )
     prices = _read_resource_rates(rates) if rates is not None else analytics_pb2.PriceList()
 
     async def read(client: Client, now_ms: int, _: ProgressBar) -> ledger_pb2.ReportResponse:
         request = build_report_request(
-            by.value,
+            fields,
             arguments.parse_past_time(since, field="since", now_ms=now_ms),
             arguments.parse_past_time(until, field="until", now_ms=now_ms)
             if until not in ("", "now")
@@ -134,12 +142,9 @@ def report(
             level=level,
             billing=billing.value,
         )
+        request.timezone = calendar.timezone or prices.timezone
         if calendar.month:
-            zone = (
-                calendar.timezone
-                or prices.timezone
-                or (await client.analytics.get_prices()).prices.timezone
-            )
+            zone = request.timezone or (await client.analytics.get_prices()).prices.timezone
             request.from_ms, end_ms = month_bounds(calendar.month, zone, now_ms)
             request.until_ms = end_ms if end_ms <= now_ms else 0
         await _check_custom_kinds(client, prices, rates)
@@ -150,9 +155,9 @@ def report(
     for warning in response.warnings:
         output.print_line(f"warning: {warning}", error=True)
     if as_csv:
-        _write_csv(by.value, response)
+        _write_csv(fields, response)
     else:
-        connection.show(response, lambda: _print_report(UsageReport.of(by.value, response)))
+        connection.show(response, lambda: _print_report(UsageReport.of(fields, response)))
 
 
 def read_rates(path: Path) -> analytics_pb2.PriceList:
@@ -211,9 +216,10 @@ async def _check_custom_kinds(
 
 def _print_report(report: UsageReport) -> None:
     """Print usage by group, account and kind, followed by the costs."""
+    fields = [name.upper() for name in grouped_fields(report.by, report.then_by)]
     rows = [
         (
-            line.group or EMPTY_CELL,
+            *_fill_empty(group_names(line, report.then_by)),
             line.account,
             line.kind,
             line.node_class or EMPTY_CELL,
@@ -223,12 +229,12 @@ def _print_report(report: UsageReport) -> None:
         )
         for line in report.lines
     ]
-    columns = (report.by.upper(), "ACCOUNT", "KIND", "CLASS", "HOURS#", "UNIT", "OF CAPACITY#")
+    columns = (*fields, "ACCOUNT", "KIND", "CLASS", "HOURS#", "UNIT", "OF CAPACITY#")
     output.print_table(output.table("", columns, rows, ("UNIT", "CLASS", "OF CAPACITY")))
     if report.api_usage:
         calls = [
             (
-                each.group or EMPTY_CELL,
+                *_fill_empty(group_names(each, report.then_by)),
                 each.provider,
                 each.model or EMPTY_CELL,
                 each.dimension,
@@ -237,14 +243,14 @@ def _print_report(report: UsageReport) -> None:
             )
             for each in report.api_usage
         ]
-        titles = (report.by.upper(), "API", "MODEL", "BILLED", "COUNT#", "ESTIMATED#")
+        titles = (*fields, "API", "MODEL", "BILLED", "COUNT#", "ESTIMATED#")
         output.print_table(output.table("", titles, calls, ("ESTIMATED",)))
     if report.costs:
         costs = [
-            (group or EMPTY_CELL, account, output.format_money(f"{cost:f}"))
-            for (group, account), cost in report.costs.items()
+            (*_fill_empty(names), output.format_money(f"{cost:f}"))
+            for names, cost in report.costs.items()
         ]
-        output.print_table(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
+        output.print_table(output.table("", (*fields, "ACCOUNT", "COST#"), costs))
     period = " to ".join(
         f"{bound:%Y-%m-%d %H:%M:%S}Z" if bound else "-" for bound in (report.since, report.until)
     )
@@ -260,7 +266,11 @@ def _print_report(report: UsageReport) -> None:
     output.print_wrapped(f"Period: {period}. {coverage}", note=f"up to index {report.index}")
 
 
-def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
+def _fill_empty(names: Sequence[str]) -> list[str]:
+    return [name or EMPTY_CELL for name in names]
+
+
+def _write_csv(by: Sequence[str], response: ledger_pb2.ReportResponse) -> None:
     """Write the usage rows, then cost rows of kind `cost`, then API rows of account `api`.
 
     Cost rows repeat the amount in `hours`, where version 0.1 put it. API rows have 0 hours, so that
@@ -270,12 +280,13 @@ def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
     bounds = response.from_ms, response.until_ms, response.complete_from_ms or response.from_ms
     period = [output.csv_time(at_ms) for at_ms in bounds]
     writer = csv.writer(sys.stdout, lineterminator="\n")
-    writer.writerow((*CSV_COLUMNS, *API_COLUMNS))
+    groups = ("group", "subgroup") if report.then_by else ("group",)
+    writer.writerow((*groups, *CSV_COLUMNS, *API_COLUMNS))
     blanks = [""] * len(API_COLUMNS)
     for line in report.lines:
         writer.writerow(
             (
-                csv_cell(line.group),
+                *map(csv_cell, group_names(line, report.then_by)),
                 line.account,
                 line.kind,
                 csv_cell(line.node_class),
@@ -287,10 +298,10 @@ def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
                 *blanks,
             )
         )
-    for (group, account), cost in report.costs.items():
+    for (*names, account), cost in report.costs.items():
         writer.writerow(
             (
-                csv_cell(group),
+                *map(csv_cell, names),
                 account,
                 "cost",
                 "",
@@ -305,7 +316,18 @@ def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
     for each in report.api_usage:
         billed = csv_cell(each.provider), csv_cell(each.model), each.count, each.estimated
         writer.writerow(
-            (csv_cell(each.group), "api", each.dimension, "", 0, 0, "", "", *period, *billed)
+            (
+                *map(csv_cell, group_names(each, report.then_by)),
+                "api",
+                each.dimension,
+                "",
+                0,
+                0,
+                "",
+                "",
+                *period,
+                *billed,
+            )
         )
 
 

@@ -19,6 +19,7 @@ from raftalloc.cli.month_options import MonthOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.groupings import grouped_fields, split_groupings
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.times import HOUR_MS
 
@@ -124,6 +125,7 @@ class CostGroup(StrEnum):
     KIND = "kind"
     AGENT = "agent"
     MODEL = "model"
+    DAY = "day"
 
 
 @app.command()
@@ -135,7 +137,7 @@ def trends(
     until: Until = "",
     kind: Kind = "",
     by: Annotated[
-        TrendGroup | None, typer.Option(help="Also split the amounts by this field.")
+        list[TrendGroup] | None, typer.Option(help="Also split the amounts by this field.")
     ] = None,
     step: Annotated[
         str,
@@ -143,9 +145,11 @@ def trends(
     ] = "",
 ) -> None:
     """Chart capacity, demand, grants, waits and rejections over time."""
+    if by and len(set(by)) > 1:
+        raise InvalidRequest("by", "takes one field for trends", "give --by once")
     request = analytics_pb2.TrendsRequest(
         kind=kind and parse_kind(kind, "kind"),
-        by=by or "",
+        by=by[0] if by else "",
         step_ms=arguments.parse_duration(step or None, field="step"),
     )
     response = shared.query(connection, "trends", request, since, until)
@@ -347,20 +351,32 @@ def cost(
     calendar: MonthOptions,
     since: Since = COST_PERIOD,
     until: Until = "",
-    by: Annotated[CostGroup, typer.Option(help="Group costs by this field.")] = CostGroup.TEAM,
+    by: Annotated[
+        list[CostGroup] | None,
+        typer.Option(help="Group costs by this field, or by two. Default: team."),
+    ] = None,
     workflow: Annotated[str, typer.Option(metavar="ID", help="Count only this workflow.")] = "",
 ) -> None:
     """Show the cost of resources and API tokens, and the largest savings.
 
     Uses the prices from `raftalloc price set`.
     """
-    calendar.check(has_period=since != COST_PERIOD or bool(until))
-    request = analytics_pb2.CostRequest(by=by, workflow=workflow, **asdict(calendar))
+    first, second = split_groupings(by or CostGroup.TEAM)
+    fields = grouped_fields(first, second)
+    calendar.check(has_period=since != COST_PERIOD or bool(until), has_days=CostGroup.DAY in fields)
+    request = analytics_pb2.CostRequest(
+        by=first, then_by=second, workflow=workflow, **asdict(calendar)
+    )
     is_default = since == COST_PERIOD and not until  # The server then chooses the start.
     response = shared.query(connection, "cost", request, "" if is_default else since, until)
     for usage in response.unpriced:
         _warn(text.describe_unpriced(usage))
-    shared.show(connection, response, partial(text.print_cost, by=by), records.write_cost)
+    shared.show(
+        connection,
+        response,
+        partial(text.print_cost, by=fields),
+        partial(records.write_cost, by=fields),
+    )
 
 
 def _warn(warning: str) -> None:

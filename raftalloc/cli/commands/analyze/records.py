@@ -133,7 +133,8 @@ def write_backtests(response: analytics_pb2.ForecastResponse) -> None:
     )
 
 
-def write_cost(response: analytics_pb2.CostResponse) -> None:
-    columns = ("group", "allocated", "reserved", "api", "total", "currency", "incomplete")
+def write_cost(response: analytics_pb2.CostResponse, by: Sequence[str]) -> None:
+    groups = ("group", "subgroup")[: len(by)]
+    columns = (*groups, "allocated", "reserved", "api", "total", "currency", "incomplete")
     rows = ({**to_json(each), "currency": response.currency} for each in response.groups)
     write_csv(columns, rows, response.period, ("estimated",))

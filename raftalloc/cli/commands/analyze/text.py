@@ -283,18 +283,19 @@ def print_backtests(response: analytics_pb2.ForecastResponse) -> None:
         output.print_wrapped(f"{each.kind}: {describe_backtest(each)}")
 
 
-def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
+def print_cost(response: analytics_pb2.CostResponse, by: Sequence[str]) -> None:
     largest = max((each.total for each in response.groups), default=0)
     rows = [
         (
-            each.group,
+            *(each.group, each.subgroup)[: len(by)],
             *map(_money, (each.allocated, each.reserved, each.api, each.total)),
             charts.bar(each.total, largest, 10 if output.is_brief() else 16),
             _cost_notes(each),
         )
         for each in response.groups
     ]
-    columns = (by.replace("_", " ").upper(), "ALLOCATED#", "RESERVED#", "API#", "TOTAL#", "", "")
+    fields = (name.replace("_", " ").upper() for name in by)
+    columns = (*fields, "ALLOCATED#", "RESERVED#", "API#", "TOTAL#", "", "")
     _table("", columns, rows, empty="Nothing was used in this period.")
     currency = f" {response.currency}".rstrip()
     output.print_line(f"Total: {_money(response.total)}{currency}.")

@@ -218,7 +218,7 @@ def test_series_is_backtested_without_a_cluster(raftalloc, tmp_path):
         ("0,-1", "line 2, column value"),
         ("0,inf", "line 2, column value"),
         ("0,1\n3600,1\n86400,1", "no value in 22 of its 25 hours"),
-        ("0,1\n999999999,1", "more than three years"),
+        ("0,1\n999999999,1", "check the first and last time"),
     ],
 )
 def test_bad_series_is_rejected(raftalloc, tmp_path, rows, problem):
@@ -248,3 +248,22 @@ def test_charts_keep_peaks_and_small_shares_visible():
         "           ┤██░",
         "         0 └──┬",
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["analyze cost", "usage report"])
+def test_two_groupings_have_a_column_each(cli, replica, busy, command):
+    line = f"{command} --by kind --by agent"
+    rows = csv.DictReader(cli(f"{line} --csv").stdout.splitlines())
+    assert ("gpu", "a") in {(row["group"], row["subgroup"]) for row in rows}
+    assert cli(line).stdout.split()[:2] == ["KIND", "AGENT"]
+    assert "subgroup" not in cli(f"{command} --by day --timezone Asia/Tokyo --csv").stdout
+    assert "one or two" in cli(f"{line} --by day", 2).stderr
+    assert "cannot combine" in cli(f"{command} --by agent --by workflow", 2).stderr
+
+
+@pytest.mark.slow
+def test_the_managers_take_two_groupings_and_trends_refuse_them(cli, replica, busy):
+    assert "n1" in {each.subgroup for each in replica.usage_report(("team", "node")).lines}
+    assert {each.subgroup for each in replica.analyze_cost(["day", "agent"]).groups} == {"a"}
+    assert "one field" in cli("analyze trends --by team --by pool", 2).stderr
