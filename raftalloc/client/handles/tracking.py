@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
+from raftalloc.client.handles.end_reasons import describe_end
 from raftalloc.client.handles.keepalive import is_transient
 from raftalloc.client.handles.known_end import KnownEnd
 from raftalloc.client.handles.replacements import look_up, release_replacements
-from raftalloc.client.model.end_reasons import describe_end
 from raftalloc.client.rpc.long_polls import long_poll_backoff
 from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.model.end_reasons import describe_end
+from raftalloc.client.handles.end_reasons import describe_end
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Rejected
 

@@ -23,7 +23,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.client.model.end_reasons import describe_end
+from raftalloc.client.handles.end_reasons import describe_end
 from raftalloc.core.model.events import DURATION_ENDED, NODE_LOST, NODE_REMOVED
 from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.quantities import GPU
