@@ -1907,6 +1907,8 @@ class ExplainResponse(_message.Message):
     POSSIBLE_DEADLOCK_FIELD_NUMBER: _builtins.int
     DEADLOCK_UNLIKELY_FIELD_NUMBER: _builtins.int
     SHORTAGES_FIELD_NUMBER: _builtins.int
+    MEMBERS_COUNT_FIELD_NUMBER: _builtins.int
+    STARTING_COUNT_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1938,6 +1940,12 @@ class ExplainResponse(_message.Message):
     """Whether the wait that `possible_deadlock` describes has an ordinary explanation: a holder has a
     default agent ID, waits at a per-agent limit, or has an end time. Then show the warning only to a
     caller that is known to hold what it waits for.
+    """
+    members_count: _builtins.int
+    """For a hypothetical job array, its number of members. Otherwise 0."""
+    starting_count: _builtins.int
+    """How many of those would start now. The verdict is FITS_NOW only if all would. If only some would,
+    `blockers` says what stops the others.
     """
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
@@ -2032,10 +2040,12 @@ class ExplainResponse(_message.Message):
         possible_deadlock: _builtins.str = ...,
         deadlock_unlikely: _builtins.bool = ...,
         shortages: _abc.Iterable[_types_pb2.Shortage] | None = ...,
+        members_count: _builtins.int = ...,
+        starting_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "holders", b"holders", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "shortage_levels", b"shortage_levels", "shortage_share_of", b"shortage_share_of", "shortages", b"shortages", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "deadlock_unlikely", b"deadlock_unlikely", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "holders", b"holders", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "members_count", b"members_count", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "possible_deadlock", b"possible_deadlock", "reservation_id", b"reservation_id", "rules", b"rules", "sets", b"sets", "shortage_levels", b"shortage_levels", "shortage_share_of", b"shortage_share_of", "shortages", b"shortages", "stale", b"stale", "starting_count", b"starting_count", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2489,6 +2499,7 @@ class Blocker(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ALTERNATIVE_FIELD_NUMBER: _builtins.int
     RULE_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """The reason code, such as QUOTA_EXCEEDED, NO_CAPACITY, NO_DEVICE, NO_PROVIDER, CONSTRAINTS,
     NO_ATTRIBUTE or NODE_STATE. NODE_NOT_READY names a lost, cordoned or draining node or provider
@@ -2513,6 +2524,8 @@ class Blocker(_message.Message):
     (per-agent limit), `agent_allocations` (per-agent allocation count), `budget`,
     `workflow_budget` or `delegation` (delegated budget).
     """
+    nodes: _builtins.str
+    """The nodes that the request needs, as a phrase for people: "in pool batch with zone=eu"."""
     def __init__(
         self,
         *,
@@ -2524,10 +2537,11 @@ class Blocker(_message.Message):
         message: _builtins.str = ...,
         alternative: _builtins.int = ...,
         rule: _builtins.str = ...,
+        nodes: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "asked", b"asked", "available", b"available", "code", b"code", "kind", b"kind", "message", b"message", "rule", b"rule", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "asked", b"asked", "available", b"available", "code", b"code", "kind", b"kind", "message", b"message", "nodes", b"nodes", "rule", b"rule", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,8 @@ class QuotaUsage(_message.Message):
         LENT_FIELD_NUMBER: _builtins.int
         BOUNDED_FIELD_NUMBER: _builtins.int
         AVAILABLE_FIELD_NUMBER: _builtins.int
+        LIMITING_ANCESTOR_FIELD_NUMBER: _builtins.int
+        ANCESTOR_LIMIT_FIELD_NUMBER: _builtins.int
         ENTITLED_FIELD_NUMBER: _builtins.int
         ENTITLEMENT_FIELD_NUMBER: _builtins.int
         LIMIT_NOW_FIELD_NUMBER: _builtins.int
@@ -66,6 +68,10 @@ class QuotaUsage(_message.Message):
         """The amount that can still be allocated, given all limits and lending from this quota up to
         `root`. Valid only if `bounded` is true.
         """
+        limiting_ancestor: _builtins.str
+        """The quota above this one whose limit leaves less room than this quota's own, or empty."""
+        ancestor_limit: _builtins.int
+        """The limit of `limiting_ancestor`."""
         entitled: _builtins.bool
         """Whether entitlements were requested and there is demand for this kind."""
         entitlement: _builtins.int
@@ -91,6 +97,8 @@ class QuotaUsage(_message.Message):
             lent: _builtins.int = ...,
             bounded: _builtins.bool = ...,
             available: _builtins.int = ...,
+            limiting_ancestor: _builtins.str = ...,
+            ancestor_limit: _builtins.int = ...,
             entitled: _builtins.bool = ...,
             entitlement: _builtins.int = ...,
             limit_now: _builtins.int | None = ...,
@@ -98,7 +106,7 @@ class QuotaUsage(_message.Message):
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_limit_now", b"_limit_now", "limit_now", b"limit_now"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit_now", b"_limit_now", "available", b"available", "borrowed", b"borrowed", "bounded", b"bounded", "entitled", b"entitled", "entitlement", b"entitlement", "kind", b"kind", "lent", b"lent", "limit", b"limit", "limit_now", b"limit_now", "limited", b"limited", "nominal", b"nominal", "past_use", b"past_use", "scale", b"scale", "used", b"used"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit_now", b"_limit_now", "ancestor_limit", b"ancestor_limit", "available", b"available", "borrowed", b"borrowed", "bounded", b"bounded", "entitled", b"entitled", "entitlement", b"entitlement", "kind", b"kind", "lent", b"lent", "limit", b"limit", "limit_now", b"limit_now", "limited", b"limited", "limiting_ancestor", b"limiting_ancestor", "nominal", b"nominal", "past_use", b"past_use", "scale", b"scale", "used", b"used"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__limit_now: _TypeAlias = _typing.Literal["limit_now"]  # noqa: Y015
         _WhichOneofArgType__limit_now: _TypeAlias = _typing.Literal["_limit_now", b"_limit_now"]  # noqa: Y015

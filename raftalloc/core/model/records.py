@@ -14,6 +14,7 @@ from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rejections.record import AncestorLimit
 from raftalloc.core.model.scheduling.placement_spec import Label
 
 GRANTED: Final = 1
@@ -244,6 +245,7 @@ class Quota:
         share_millionths: Weighted dominant share.
         own: Nominal quota, including the amounts that children make available for lending.
         available: Headroom for each kind bounded by this quota or an ancestor.
+        ancestor_limits: The limits above this quota that leave it less room than its own.
         entitlement: Fair share of each kind in demand. Computed only on request.
         past: Average historical usage.
         factor_millionths: Fair-share factor, or -1 if not requested or not applicable.
@@ -265,6 +267,7 @@ class Quota:
     borrowed: Vector = ()
     lent: Vector = ()
     available: Vector = ()
+    ancestor_limits: tuple[AncestorLimit, ...] = ()
     entitlement: Vector = ()
     past: Vector = ()
     factor_millionths: int = -1
@@ -356,6 +359,7 @@ class Blocker:
         alternative: Number of the blocked alternative, from 1; 0 for the primary demand.
         rule: The violated quota rule, as named in `quota.checks`, or an unready node's condition.
         message: A description, if the other fields do not suffice for one.
+        nodes: The nodes that the request needs, as a phrase of `query.conditions`.
     """
 
     code: str
@@ -366,6 +370,7 @@ class Blocker:
     alternative: int = 0
     rule: str = ""
     message: str = ""
+    nodes: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +388,7 @@ class Explanation:
         never: The reason the request would be rejected even by an idle cluster.
         imposed_end_ms: The end that a reservation would impose on a request without a duration.
         reservation_id: The reservation that the request would draw from.
+        members: The size of a new job array, of which `starting` members would start now.
     """
 
     verdict: int
@@ -400,6 +406,8 @@ class Explanation:
     imposed_end_ms: int = 0
     reservation_id: int = 0
     resource_share: ResourceShare | None = None
+    members: int = 0
+    starting: int = 0
 
 
 RAISE_QUOTA: Final = "RAISE_QUOTA"
@@ -427,8 +435,8 @@ class Change:
       `amount`.
     - `FREE`, `GROW`: free or add `amount` of capacity on `subject`.
     - `READY`: make `subject` schedulable.
-    - `ADD`: add a matching node or provider with `amount` (one change per kind). Its GPU must have at
-      least `card_mib` of memory.
+    - `ADD`: add a node or provider with `amount` (one change per kind) that meets `conditions`. Its GPU
+      must have at least `card_mib` of memory.
     - `FEWER`: request `amount` fewer members, or lower `gang_min` if that is the subject.
     - `SHORTER`: request a duration of at most `amount` ms.
     - `DRAW`: submit the request with the reservation `subject`.
@@ -437,7 +445,8 @@ class Change:
     - `AHEAD`, `OVERTAKING`: `amount` earlier or later pending requests must be gone first.
       `request_ids` has the oldest.
 
-    Resource amounts are canonical units of `kind`, or unit-seconds for a budget.
+    Resource amounts are canonical units of `kind`, or unit-seconds for a budget. GPUs count only if
+    they are of one of `models`, if there are any.
     """
 
     what: str
@@ -448,6 +457,8 @@ class Change:
     rule: str = ""
     request_ids: tuple[int, ...] = ()
     card_mib: int = 0
+    models: tuple[str, ...] = ()
+    conditions: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Find when a budget can pay again.
+"""Find why a budget cannot pay, and when it can again.
 
 Stored rejections and events give the end of a rolling budget's current step. That restores only the
 spending of the oldest step, which is often nothing.
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, rate_period_ms, step_ms
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.codes import RENEWS_AT
 from raftalloc.core.quota import spending
+from raftalloc.core.quota.commitments import uncommitted_balance
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
@@ -43,15 +45,44 @@ def with_renewal(state: State, spender: object, principal: str, rejection: Rejec
     times = [
         renewal_ms(each, state.now_ms, missing * SECOND_MS)
         for each in _accounts(state, spender, principal, rejection)
-        if (each.budget.kind, each.budget.amount) == (kind, rejection.number(f"budget_time.{kind}"))
+        if each.budget.period == ROLLING
     ]
     numbers = dict(rejection.numbers)
     numbers[RENEWS_AT] = max([numbers[RENEWS_AT], *times])
     return replace(rejection, numbers=tuple(numbers.items()))
 
 
+def with_spending(
+    state: State, command: Allocate, principal: str, rejection: Rejection
+) -> Rejection:
+    """Add what running work has committed. If no duration would fit, blame the budget and add its renewal."""
+    accounts = _accounts(state, command, principal, rejection)
+    if rejection.field not in ("duration_ms", "workflow_id") or not accounts:
+        return rejection
+    account = min(accounts, key=lambda each: uncommitted_balance(state, each))
+    kind = account.budget.kind
+    numbers = dict(rejection.numbers)
+    committed = max(account.remaining_at(state.now_ms), 0) - max(
+        uncommitted_balance(state, account), 0
+    )
+    if committed >= SECOND_MS:
+        numbers[f"committed_time.{kind}"] = committed // SECOND_MS
+    # Without a duration, a request is charged for its first instant, unless the budget is of a rate.
+    is_instant = not (command.duration_ms or rate_period_ms(kind))
+    has_none_left = is_instant or not numbers[f"left_time.{kind}"]
+    if has_none_left and numbers[f"asked_time.{kind}"] <= account.budget.amount:
+        numbers[f"left_time.{kind}"] = 0
+        if renews_ms := account.renews_ms(state.now_ms):
+            numbers[RENEWS_AT] = renews_ms
+        if rejection.field == "duration_ms":
+            rejection = replace(rejection, field="resources")
+    return replace(rejection, numbers=tuple(numbers.items()))
+
+
 def _accounts(state: State, spender: object, principal: str, rejection: Rejection) -> list[Account]:
-    """Return the rolling accounts of the quota or workflow that a rejection names."""
+    """Return the accounts of the quota or workflow whose budget a rejection names."""
+    kind = rejection.numbers[0][0].partition(".")[2]
+    budget = kind, rejection.number(f"budget_time.{kind}")
     quota = [state.quotas.row(rejection.subject)]
     row = state.allocations.row(getattr(spender, "allocation_id", 0))
     workflow_id = getattr(spender, "workflow_id", "")
@@ -65,5 +96,5 @@ def _accounts(state: State, spender: object, principal: str, rejection: Rejectio
         each
         for _, workflow, accounts in found
         for each in accounts
-        if bool(workflow) == is_workflow and each.budget.period == ROLLING
+        if bool(workflow) == is_workflow and (each.budget.kind, each.budget.amount) == budget
     ]

@@ -17,11 +17,12 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.default_agents import is_default_agent
 from raftalloc.core.model.events.queue import Queued
-from raftalloc.core.model.quantities import PROVIDER
+from raftalloc.core.model.quantities import GPU, PROVIDER
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.model.resources.sum_kinds import amount_against
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import matching_nodes
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.quota.checks import check_agent_limits
 from raftalloc.core.quota.model_usage import charged_columns
@@ -99,7 +100,8 @@ def find_shortage(
     kinds = (name.partition(".")[2] for name, _ in rejection.numbers if name.startswith("asked."))
     kind = requested_kind(next(kinds, command.demand[0][0]))
     if rejection.code == rejections.NO_CAPACITY:
-        if state.kinds.scope(kind) != PROVIDER:
+        is_confined = command.constraints or command.terms.pool or command.gpu_models
+        if state.kinds.scope(kind) != PROVIDER and not (is_confined or _has_closed_nodes(state)):
             return Shortage(kind)
         return fleet_shortage(state, to_queued(state, command, origin), kind)
     is_per_agent = rejection.field.startswith("agent_id")
@@ -107,12 +109,28 @@ def find_shortage(
 
 
 def fleet_shortage(state: State, queued: Queued, kind: str) -> Shortage:
-    """Return the shortage of a kind on the providers that a request may use, or on all nodes."""
+    """Return the shortage of a kind on the nodes or providers that a request may use."""
     demand = compile_request(state, queued)
     column = state.kinds.column(kind)
-    if isinstance(demand, str) or column not in dict(demand.provider_parts):
+    if isinstance(demand, str):
         return Shortage(kind)
-    return Shortage(kind, suppliers=offering_providers(state, demand, column).tobytes())
+    if column in dict(demand.provider_parts):
+        return Shortage(kind, suppliers=offering_providers(state, demand, column).tobytes())
+    if column not in dict(demand.node_parts) or demand.roles:
+        return Shortage(kind)
+    nodes = matching_nodes(state, demand)
+    if demand.gpu:
+        nodes &= state.fleet.model_mask(*demand.cards).any(axis=1)
+    models = demand.models if kind == GPU else ()
+    if nodes.sum() == state.fleet.node_count:
+        return Shortage(kind, models=models)
+    # Without any row, the shortage would be of the whole fleet.
+    rows = np.flatnonzero(nodes) if nodes.any() else np.array([len(nodes)], np.int64)
+    return Shortage(kind, suppliers=rows.tobytes(), models=models)
+
+
+def _has_closed_nodes(state: State) -> bool:
+    return bool(state.pools.by_tenant or state.fleet.count_untolerated_taints(()).any())
 
 
 def offering_providers(state: State, demand: Demand, column: int) -> Column:

@@ -23,7 +23,7 @@ from raftalloc.core.model.quantities import (
     kind_scope,
     unit_scale,
 )
-from raftalloc.core.model.quotas.periods import budget_unit, format_unit_seconds
+from raftalloc.core.model.quotas.periods import COST, budget_unit, format_unit_seconds
 from raftalloc.core.model.rejections import (
     POOL_DEDICATED,
     RESERVATION_EXHAUSTED,
@@ -40,6 +40,7 @@ from raftalloc.core.quota import checks, durations
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server.convert import responses
 from raftalloc.service.reads import decisions
+from raftalloc.values.times import format_duration
 
 if TYPE_CHECKING:
     from raftalloc.core.access.tenant_view import TenantView
@@ -55,9 +56,9 @@ _REMEDIES: Final = {
     records.FREE: "release {amount} on {subject}",
     records.GROW: "add {amount} to {subject}",
     records.READY: "make {subject} ready",
-    records.ADD: "add a node or provider that has {amount}",
+    records.ADD: "add a node or provider{conditions} that has {amount}",
     records.FEWER: "reduce count by {count}",
-    records.SHORTER: "reduce the duration to {count} ms or less",
+    records.SHORTER: "reduce the duration to {duration} or less",
     records.DRAW: "draw from reservation {subject}: submit with reservation_id={subject} (`--reservation`)",
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
     records.UNTHROTTLE: "lower the measured {kind} use of {subject} to {percent:g}%",
@@ -93,6 +94,9 @@ def for_request(
     result = explain.explain(state, command, principal=principal, view=view)
     if durations.check_request(state, command):  # No change to the fleet would admit it.
         return build_response(state, result, records.BlockerSets((), ()), index)
+    if 0 < result.starting < result.members:
+        fewer = records.Change(records.FEWER, "", "", result.members - result.starting)
+        return build_response(state, result, records.BlockerSets((), (fewer,)), index)
     return _respond(state, as_queued(state, command, principal), result, index)
 
 
@@ -223,13 +227,17 @@ def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
 
 def _format_amount(change: records.Change, kind: str) -> str:
     """Format a remedy's amount: `3 cores`, `2 GB of memory`, or `1.5h of gpu` for a budget."""
+    models = f" of model {' or '.join(change.models)}" if change.models else ""
     if change.card_mib:
-        return f"a GPU with at least {-(-change.card_mib // unit_scale('memory'))} GB of memory"
+        size_gb = -(-change.card_mib // unit_scale("memory"))
+        return f"a GPU{models} with at least {size_gb} GB of memory"
     if change.what == records.RAISE_BUDGET:
-        _, unit = budget_unit(kind)
-        amount = f"{format_unit_seconds(kind, change.amount)} {unit}".rstrip()
+        scale, unit = budget_unit(kind)
+        # Three decimals are shown, and a truncated amount would fall short.
+        step = 1 if kind == COST else -(-scale // 1000)
+        amount = f"{format_unit_seconds(kind, change.amount + step - 1)} {unit}".rstrip()
         return f"{amount} of {kind}"
-    return describe_quantity(kind, format_quantity(kind, change.amount))
+    return describe_quantity(kind, format_quantity(kind, change.amount)) + models
 
 
 def _remedy_template(change: records.Change) -> str:
@@ -250,6 +258,8 @@ def _change_to_proto(change: records.Change, shown_kind: str = "") -> allocator_
         subject=change.subject or "the fleet",
         amount=amount,
         count=change.amount,
+        conditions=f" {change.conditions}" if change.conditions else "",
+        duration=format_duration(change.amount).replace(" ", ""),
         allocations=f"{change.amount} allocation{plural}",
         requests=f"{change.amount:,} request{plural}",
         kind=kind,

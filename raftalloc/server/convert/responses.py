@@ -354,6 +354,8 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         chosen_node_id=record.chosen,
         imposed_end_ms=record.imposed_end_ms,
         reservation_id=record.reservation_id,
+        members_count=record.members,
+        starting_count=record.starting,
         position=record.position,
         index=index,
         alternative=record.alternative,
@@ -397,6 +399,7 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         message=message,
         alternative=record.alternative,
         rule=record.rule,
+        nodes=record.nodes,
     )
 
 
@@ -441,12 +444,17 @@ def _describe_shortage(record: records.Blocker, subject: str) -> str:
         requested = format_unit_seconds(record.kind, record.requested)
         left = format_unit_seconds(record.kind, record.available)
         budget = "workflow's budget" if record.rule == WORKFLOW_BUDGET else "budget"
+        if requested == left or not record.available:
+            return f"{subject}: the {budget} of {record.kind} is spent or committed to running work"
         return f"{subject}: {requested} of {record.kind} requested, {left} left in the {budget}"
     if not record.kind:
         return f"{subject}: {record.requested} needed, {record.available} available"
     requested = format_quantity(record.kind, record.requested)
     available = format_quantity(record.kind, record.available)
     amount = describe_quantity(record.kind, requested)
+    if record.nodes and record.available < record.requested:
+        models = f"{record.subject}: " if record.subject else ""
+        return f"{models}{amount} requested, {available} available on nodes {record.nodes}"
     if record.available >= record.requested:  # This kind ruled out only some nodes.
         return (
             f"{amount} requested, which some nodes lack; the most free on one node is {available}"
@@ -458,6 +466,9 @@ def _describe_node_filter(record: records.Blocker) -> str:
     """Describe a node filter and how many nodes pass it but fail another check."""
     if record.code in _BLOCKER_MESSAGES:
         return _BLOCKER_MESSAGES[record.code].format(subject=record.subject)
+    if record.nodes:
+        matching = f"there are {record.available}" if record.available > 1 else "there is one"
+        return f"it needs a node {record.nodes}, and {matching if record.available else 'there is none'}"
     rule = record.code.lower().replace("_", " ")
     if record.subject:
         rule += f" {record.subject}"

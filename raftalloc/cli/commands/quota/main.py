@@ -483,6 +483,14 @@ def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
     ]
     if rows:
         output.print_table(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
+    for kind in quota.kinds:
+        if kind.limiting_ancestor:
+            available = output.format_rounded(kind.kind, max(kind.available, 0))
+            limit = output.format_rounded(kind.kind, kind.ancestor_limit)
+            output.print_line(
+                f"{kind.kind}: {available} available, "
+                f"because quota {kind.limiting_ancestor} above it has a limit of {limit}"
+            )
     for label, value in format_settings(quota.allowance):
         output.print_line(f"{label}: {value}")
     tables.print_budgets([quota])

@@ -58,8 +58,8 @@ def explain(
     """Explain why a request is pending, was granted or was rejected.
 
     Pass resources instead of an ID to test a request without submitting it. Use
-    --index or --time to query a past state. Exits with 0 if the request fits or
-    was granted, otherwise 1.
+    --index or --time to query a past state. Exits with 0 if all members fit or
+    the request was granted, otherwise 1.
 
     Examples:
       # Why does request 6 wait, or why was it placed where it is?
@@ -120,10 +120,15 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         verdict = _VERDICTS.get(response.verdict, "no verdict")
         if response.HasField("never"):
             verdict = f"{verdict}: {response.never.message}"
+        if _starts_in_part(response):
+            verdict = (
+                f"{response.starting_count:,} of {response.members_count:,} members would start now"
+            )
         output.print_wrapped(verdict, note=f"as of index {response.index}")
         if response.chosen_node_id:
+            subject = "the first member" if response.members_count else "it"
             output.print_wrapped(
-                f"it would be placed on {response.chosen_node_id}{_alternative_suffix(response.alternative)}"
+                f"{subject} would be placed on {response.chosen_node_id}{_alternative_suffix(response.alternative)}"
             )
     if response.reservation_id:
         verb = "draws" if response.HasField("decision") else "would draw"
@@ -156,13 +161,19 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         _print_estimate(response.estimate)
 
 
+def _starts_in_part(response: allocator_pb2.ExplainResponse) -> bool:
+    return 0 < response.starting_count < response.members_count
+
+
 def _print_advice(response: allocator_pb2.ExplainResponse) -> None:
     """Print the smallest change, and then its rivals as a caveat."""
     if changes := [each.message for each in response.changes if each.what not in _RIVALS]:
         suffix = _alternative_suffix(response.changes[0].alternative)
         verb = "would have let" if response.decision.HasField("wait") else "would let"
         text = ", and ".join(changes)
-        output.print_wrapped(f"smallest change that {verb} it start{suffix}: {text}")
+        subject = "its first member" if response.members_count else "it"
+        subject = "all members" if _starts_in_part(response) else subject
+        output.print_wrapped(f"smallest change that {verb} {subject} start{suffix}: {text}")
     if rivals := [each.message for each in response.changes if each.what in _RIVALS]:
         output.print_wrapped(f"caveat: {'; '.join(rivals)}")
 

@@ -10,6 +10,7 @@ from typing import Final
 from raftalloc.core.model.commands import EXISTS, GE, GT, IN, LE, LT, NOT_EXISTS, NOT_IN, Constraint
 
 COMPARISONS: Final = {GT: gt, LT: lt, GE: ge, LE: le}
+_SIGNS: Final = {IN: "=", NOT_IN: "!=", GT: ">", LT: "<", GE: ">=", LE: "<="}
 _DIGITS: Final = 18
 _DECIMAL: Final = re.compile(rf"(-?[0-9]{{1,{_DIGITS}}})(?:\.([0-9]{{1,{_DIGITS}}}))?")
 
@@ -22,6 +23,13 @@ def satisfies(
     Without `decimals`, as under rules 1, only integer attributes are numeric.
     """
     return all(_matches(attributes.get(each.key), each, decimals) for each in constraints)
+
+
+def format_constraint(constraint: Constraint) -> str:
+    """Return the selector, such as `zone=eu,us` or `!spot`."""
+    negation = "!" if constraint.operator == NOT_EXISTS else ""
+    sign = _SIGNS.get(constraint.operator, "")
+    return f"{negation}{constraint.key}{sign}{','.join(constraint.values)}"
 
 
 def needs_rules_2(constraint: Constraint) -> bool:

@@ -3,6 +3,7 @@
 Start with `explain`, which gives the verdict and every blocker. Then read `blockers`, which reduces
 them to minimal sets and finds the smallest change. `server.convert.explain` words the results.
 
+    arrays            for `explain`: how many members of a job array would start
     overtaking        for `explain`: the running work that passed the request
     preemption        for `explain`: what preemption does for it, or why it cannot help
     releases          for `blockers`: what must end so that a gang or a long request fits

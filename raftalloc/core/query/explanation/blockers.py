@@ -24,7 +24,9 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.events.codes import HOUR_MS
+from raftalloc.core.model.quantities import GPU, NODE
+from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.records import (
     ADD,
     ATTRIBUTE,
@@ -51,6 +53,7 @@ from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pools import ready_providers, usable_providers
 from raftalloc.core.placement.roles import place_roles
 from raftalloc.core.placement.topology import lacks_affinity_target, unknown_attributes
+from raftalloc.core.query.conditions import describe_conditions
 from raftalloc.core.query.explanation import explain
 from raftalloc.core.query.explanation.releases import ReleaseSearch
 from raftalloc.core.quota import checks
@@ -69,11 +72,9 @@ MEMBERS_TRIED_MAX: Final = 1_000
 """The largest gang for which the number of members that fit is computed."""
 SHORTFALL_MAX: Final = 1 << 42
 """Cap on shortfalls, so that multiplying by a million fits in int64."""
-_CODES: Final = {
-    "state": explain.NODE_STATE,
-    "constraint": explain.CONSTRAINTS,
-    "device": explain.NO_DEVICE,
-}
+_MINUTE_MS: Final = 60_000
+ADVICE_MARGIN_MS: Final = _MINUTE_MS
+"""The time that a user has to follow an advised duration."""
 _MILLION: Final = 1_000_000
 
 Filters = list[tuple[str, Mask]]
@@ -133,7 +134,12 @@ def _unknown_kind_blockers(queued: Queued, kind: str) -> BlockerSets:
     blocker = Blocker(rejections.UNKNOWN_KIND, kind, kind, amount, 0)
     if queued.terms.roles:  # No single new node is known to suit every member.
         return BlockerSets(((blocker,),), ())
-    return BlockerSets(((blocker,),), tuple(Change(ADD, "", *each) for each in queued.demand))
+    conditions = describe_conditions(queued.terms.pool, queued.constraints)
+    changes = (
+        Change(ADD, "", *each, models=queued.gpu_models * (each[0] == GPU), conditions=conditions)
+        for each in queued.demand
+    )
+    return BlockerSets(((blocker,),), tuple(changes))
 
 
 def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) -> BlockerSets:
@@ -147,19 +153,30 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
     ):
         return BlockerSets((), ())
     choices = split_by_model(state, queued, demand) if allowed_nodes is None else []
-    analyses = [
-        _analyze_choice(state, queued, choice, allowed_nodes)
-        for _, choice in choices or [(queued, demand)]
-    ]
-    return _with_card_size(_any_of(analyses), min(demand.spec.card_range, default=0))
-
-
-def _with_card_size(analysis: BlockerSets, card_mib: int) -> BlockerSets:
-    changes = tuple(
-        replace(each, card_mib=card_mib) if (each.what, each.kind) == (ADD, GPU) else each
-        for each in analysis.changes
+    return _any_of(
+        [
+            _analyze_choice(state, queued, choice, allowed_nodes)
+            for _, choice in choices or [(queued, demand)]
+        ]
     )
-    return replace(analysis, changes=changes)
+
+
+def _with_conditions(state: State, demand: Demand, change: Change) -> Change:
+    """Add what a new node or provider must be like, and the GPU models that count."""
+    if change.what == ADD:
+        is_node_kind = state.kinds.scope(change.kind) == NODE
+        constraints = demand.constraints if is_node_kind or demand.spec.constrains_providers else ()
+        change = replace(change, conditions=describe_conditions(demand.spec.pool, constraints))
+    if change.kind != GPU or change.what not in (ADD, FREE):
+        return change
+    if change.what == ADD:
+        card_mib = min(demand.spec.card_range, default=0)
+        return replace(change, models=demand.models, card_mib=card_mib)
+    row = state.fleet.row(change.subject)
+    has_others = (
+        state.fleet.model_mask(())[row] != state.fleet.model_mask(demand.models)[row]
+    ).any()
+    return replace(change, models=demand.models) if has_others else change
 
 
 def _analyze_choice(
@@ -183,7 +200,7 @@ def _analyze_choice(
     ]
     nodes = np.flatnonzero(state.fleet.is_node)
     if demand.node_parts and not _any_passes(filters, nodes):
-        sets.append(_min_hitting_set(state, demand, capacity, filters, nodes))
+        sets.append(_min_hitting_set(state, demand, filters, nodes))
         changes += _smallest_node_change(state, demand, capacity, filters, nodes)
     elif demand.node_parts or not providers:
         # Leave out providers if already reported above. Otherwise they also bound the gang size.
@@ -209,7 +226,9 @@ def _analyze_choice(
         changes = []
     elif allowed_nodes is None and any(each.what in FLEET_CHANGES for each in changes):
         changes = _cover_whole_run(state, queued, demand, members, changes)
-    return BlockerSets(tuple(sets), tuple(changes))
+    return BlockerSets(
+        tuple(sets), tuple(_with_conditions(state, demand, each) for each in changes)
+    )
 
 
 def _cover_whole_run(
@@ -285,7 +304,6 @@ def _any_passes(filters: Filters, nodes: np.ndarray[tuple[int], np.dtype[np.int6
 def _min_hitting_set(
     state: State,
     demand: Demand,
-    capacity: FreeCapacity,
     filters: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> tuple[Blocker, ...]:
@@ -301,8 +319,7 @@ def _min_hitting_set(
             bits = sum(1 << bit for bit in chosen)
             if all(pattern & bits for pattern in failure_patterns):
                 return tuple(
-                    _filter_blocker(state, demand, capacity, filters, nodes, bit, chosen)
-                    for bit in chosen
+                    _filter_blocker(state, demand, filters, nodes, bit, chosen) for bit in chosen
                 )
     raise AssertionError("a node passed every filter")
 
@@ -310,7 +327,6 @@ def _min_hitting_set(
 def _filter_blocker(
     state: State,
     demand: Demand,
-    capacity: FreeCapacity,
     filters: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
     bit: int,
@@ -318,21 +334,13 @@ def _filter_blocker(
 ) -> Blocker:
     """Describe one filter. Free capacity is the maximum on nodes passing the set's others."""
     name, passes = filters[bit]
-    kind = name.partition("capacity.")[2]
-    if not kind:
-        keys = dict.fromkeys(each.key for each in demand.constraints)
-        subject = ",".join(keys) if name == "constraint" else ""
-        code = _CODES.get(name, "")
-        if not code:
-            code, subject = explain.describe_filter(state, name, demand)
-        return Blocker(code, subject, "", 1, int(passes[nodes].sum()))
+    if name != "device" and not name.startswith("capacity."):
+        return explain.filter_blocker(state, demand, name, int(passes[nodes].sum()))
     others = np.ones(len(nodes), bool)
     for other in chosen:
         if other != bit:
             others &= filters[other][1][nodes]
-    column = state.kinds.column(kind)
-    available = int(capacity.free[nodes[others], column].max(initial=0))
-    return Blocker(rejections.NO_CAPACITY, "", kind, dict(demand.node_parts)[column], available)
+    return explain.shortage_blocker(state, demand, name, nodes[others])
 
 
 def _smallest_node_change(
@@ -425,12 +433,21 @@ def _size_and_duration_blockers(
         dict.fromkeys(reservation.event.start_ms for reservation in state.reservations.upcoming())
     )
     blocker = Blocker(explain.RESERVED, "", "", 1, 0)
-    for start_ms in sorted((each for each in starts if each > state.now_ms), reverse=True):
-        if (not end_ms or start_ms < end_ms) and _count_placeable(
-            state, demand, members, start_ms, allowed_nodes
-        ) >= members:
-            return [((blocker,), Change(SHORTER, "", "", start_ms - state.now_ms))]
+    for start_ms in sorted(starts, reverse=True):
+        duration_ms = _advised_duration_ms(start_ms - state.now_ms)
+        if (
+            duration_ms > 0
+            and (not end_ms or start_ms < end_ms)
+            and _count_placeable(state, demand, members, start_ms, allowed_nodes) >= members
+        ):
+            return [((blocker,), Change(SHORTER, "", "", duration_ms))]
     return [((blocker,), Change(ADD, "", kind, amount)) for kind, amount in queued.demand[:1]]
+
+
+def _advised_duration_ms(available_ms: int) -> int:
+    """Leave a margin, and round down to minutes, or to hours beyond a day."""
+    duration_ms = available_ms - ADVICE_MARGIN_MS
+    return duration_ms - duration_ms % (HOUR_MS if duration_ms > DAY_MS else _MINUTE_MS)
 
 
 def _count_placeable(

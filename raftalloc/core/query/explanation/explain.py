@@ -40,10 +40,17 @@ from raftalloc.core.placement.pools import (
 )
 from raftalloc.core.placement.roles import blocking_role, count_placeable
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
+from raftalloc.core.query.conditions import (
+    describe_conditions,
+    describe_untainted,
+    describe_usable_nodes,
+)
 from raftalloc.core.query.deciding_share import resource_share
 from raftalloc.core.query.draw_prediction import predict_named, predict_shared
+from raftalloc.core.query.explanation.arrays import predict_array
 from raftalloc.core.query.explanation.overtaking import overtaking_blockers
 from raftalloc.core.query.explanation.preemption import preemption_blockers
+from raftalloc.core.query.hidden_causes import with_hidden_cause
 from raftalloc.core.query.late_reservations import find_keeper, find_late
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.pool_growth import pool_blockers
@@ -102,19 +109,32 @@ def explain(
     state: State, command: Allocate, *, principal: str = "local", view: TenantView | None = None
 ) -> Explanation:
     """Predict the result of submitting a request now as `principal`."""
-    queued = to_queued(state, durations.with_default(state, command), Origin(principal))
     if never := durations.check_request(state, command):
         blocker = Blocker(never.code, never.subject, "", 0, 0, message=describe(never))
         return Explanation(
             NEVER_FITS, (blocker,), state.fleet.node_count, (), 0, "", 0, never=never
         )
+    command = durations.with_default(state, command)
+    queued = to_queued(state, command, Origin(principal))
     if queued.reservation_id == UNKNOWN_NAME:
         never = unknown_name_rejection(command)
         blocker = Blocker(never.code, never.subject, "", 0, 0)
         return Explanation(
             NEVER_FITS, (blocker,), state.fleet.node_count, (), 0, "", 0, never=never
         )
-    return _explain_with_quota_context(state, queued, view)
+    explanation = _explain_with_quota_context(state, queued, view)
+    if explanation.never:
+        never = with_hidden_cause(state, command, Origin(principal), explanation.never)
+        return replace(explanation, never=never)
+    if queued.count == 1 or queued.gang or queued.reservation_id:
+        return explanation
+    if explanation.verdict != FITS_NOW:
+        return replace(explanation, members=queued.count)
+    starting, blockers = predict_array(state, queued)
+    verdict = FITS_NOW if starting == queued.count else MUST_WAIT
+    return replace(
+        explanation, verdict=verdict, blockers=blockers, members=queued.count, starting=starting
+    )
 
 
 def explain_pending(
@@ -551,36 +571,52 @@ def _node_blockers(state: State, demand: Demand, excluded: list[tuple[str, int]]
     blockers = []
     fleet = state.fleet
     ready = np.flatnonzero(eligible_nodes(state, demand))
-    amounts = dict(demand.node_parts)
     for name, count in excluded:
         if not count:
             continue
-        if name == "state":
-            blockers.append(Blocker(NODE_STATE, "", "", 1, fleet.node_count - count))
-        elif name == "constraint":
-            keys = ",".join(dict.fromkeys(constraint.key for constraint in demand.constraints))
-            blockers.append(Blocker(CONSTRAINTS, keys, "", 1, fleet.node_count - count))
-        elif name == "device":
-            models = fleet.model_mask(*demand.cards)[ready]
-            available = max_gpu_available(fleet.device_free[ready], models, demand.gpu)
-            blockers.append(
-                Blocker(NO_DEVICE, "|".join(demand.models), "gpu", demand.gpu, available)
-            )
-        elif name == "reserved":
+        if name == "reserved":
             blockers.append(Blocker(RESERVED, "", "", 1, 0))
-        elif not name.startswith("capacity."):
-            code, subject = describe_filter(state, name, demand)
-            blockers.append(Blocker(code, subject, "", 1, fleet.node_count - count))
-        else:
-            kind = name.partition(".")[2]
-            column = state.kinds.column(kind)
-            available = max(fleet.matrix.free[ready, column].tolist(), default=0)
-            blockers.append(
-                Blocker(rejections.NO_CAPACITY, "", kind, amounts[column], max(0, available))
-            )
-            if _is_held_by_open_reservation(state, ready, column, amounts[column]):
+        elif name == "device" or name.startswith("capacity."):
+            blockers.append(shortage_blocker(state, demand, name, ready))
+            column = state.kinds.column(name.partition(".")[2])
+            amount = dict(demand.node_parts).get(column)
+            if amount and _is_held_by_open_reservation(state, ready, column, amount):
                 blockers.append(Blocker(RESERVED, "", "", 1, 0))
+        elif name != "taint" or count == fleet.node_count or describe_untainted(state, demand):
+            blockers.append(filter_blocker(state, demand, name, fleet.node_count - count))
     return blockers
+
+
+def shortage_blocker(state: State, demand: Demand, name: str, rows: Column) -> Blocker:
+    """Describe a capacity or device filter by the most that is free on one of the nodes `rows`."""
+    fleet = state.fleet
+    nodes = describe_usable_nodes(state, demand)
+    if name == "device":
+        models = fleet.model_mask(*demand.cards)
+        subject = "|".join(demand.models)
+        if subject and not models.any():
+            message = f"no node has a GPU of model {' or '.join(demand.models)}"
+            message += " with enough memory" if demand.spec.card_range else ""
+            return Blocker(NO_DEVICE, subject, GPU, demand.gpu, 0, message=message)
+        available = max_gpu_available(fleet.device_free[rows], models[rows], demand.gpu)
+        return Blocker(NO_DEVICE, subject, GPU, demand.gpu, available, nodes=nodes)
+    kind = name.partition(".")[2]
+    column = state.kinds.column(kind)
+    requested = dict(demand.node_parts)[column]
+    available = int(fleet.matrix.free[rows, column].max(initial=0))
+    return Blocker(rejections.NO_CAPACITY, "", kind, requested, available, nodes=nodes)
+
+
+def filter_blocker(state: State, demand: Demand, name: str, passing: int) -> Blocker:
+    """Describe any other filter, which `passing` nodes pass."""
+    nodes = ""
+    if name == "constraint":
+        nodes = describe_conditions("", demand.constraints)
+    elif name == "pool":
+        nodes = describe_conditions(demand.spec.pool, ())
+    elif name == "taint":
+        nodes = describe_untainted(state, demand)
+    return Blocker(*describe_filter(state, name, demand), "", 1, passing, nodes=nodes)
 
 
 def describe_filter(state: State, name: str, demand: Demand) -> tuple[str, str]:
@@ -588,6 +624,10 @@ def describe_filter(state: State, name: str, demand: Demand) -> tuple[str, str]:
 
     The code is `NO_ATTRIBUTE` if no node has the attribute. A pool's subject is its name.
     """
+    if name == "state":
+        return NODE_STATE, ""
+    if name == "constraint":
+        return CONSTRAINTS, ",".join(dict.fromkeys(each.key for each in demand.constraints))
     if name == "throttled":
         return rejections.NODE_THROTTLED, ""
     if name == "dedicated":

@@ -238,9 +238,13 @@ class _RivalSearch:
     ) -> BucketMask:
         """Select the buckets that may start first by a better rank, a smaller size or a shorter duration."""
         staying_buckets = self._buckets_of(earlier_requests & ~rival_requests)
-        passing_buckets = self._gains_rank(
-            leaving=rival_requests & earlier_requests, staying=staying_buckets
-        )
+        leaving_requests = rival_requests & earlier_requests
+        passing_buckets = self._gains_rank(leaving_requests, staying_buckets)
+        passing_requests = rival_requests & ~earlier_requests & self._requests_in(passing_buckets)
+        if passing_requests.any():  # They leave too.
+            passing_buckets |= self._gains_rank(
+                leaving_requests | passing_requests, staying_buckets
+            )
         later_buckets = passing_buckets & self._buckets_of(rival_requests & ~earlier_requests)
         passing_buckets &= ~self._stays_behind(later_buckets, ahead=staying_buckets)
         named_requests = rival_requests & (earlier_requests | self._requests_in(passing_buckets))

@@ -1,10 +1,10 @@
 import { h } from "../dom.js";
-import { DAY, capitalize, count, number, percent, unit } from "../format.js";
+import { DAY, amount, capitalize, count, number, percent, unit } from "../format.js";
 import { route, url } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
 import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
-import { empty, facts, fullTime, loaded, muted, noticeList, panel } from "../widgets/layout.js";
+import { empty, facts, fullTime, loaded, muted, noticeList, panel, stacked } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { table } from "../widgets/table.js";
 import { quotaBadges, usageColumns, usageLegend, withFleetCapacity } from "./quotas.js";
@@ -52,7 +52,13 @@ const modelKind = (model) => `gpu:${model.trim().toLowerCase().replace(/[ _-]+/g
 
 function usage({ kinds }) {
   if (!kinds.length) return empty("This quota has no resource limits and holds no resources.");
-  return table(kinds, ({ kind }) => kind, [["Kind", ({ kind }) => [h("strong", kind), " ", muted(unit(kind))]], ...usageColumns((row) => row)]);
+  const available = ({ kind, available, limiting_ancestor, ancestor_limit }) =>
+    limiting_ancestor && stacked(amount(kind, Math.max(available, 0)), [h("bdi", limiting_ancestor), ` has a limit of ${amount(kind, ancestor_limit)}`]);
+  return table(kinds, ({ kind }) => kind, [
+    ["Kind", ({ kind }) => [h("strong", kind), " ", muted(unit(kind))]],
+    ...usageColumns((row) => row),
+    kinds.some((each) => each.limiting_ancestor) && ["Available", available, "number"],
+  ]);
 }
 
 /** Returns the budgets of a quota and of those above it, which bind it too. */

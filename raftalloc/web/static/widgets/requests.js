@@ -161,10 +161,12 @@ function estimateView({ likely, start_ms, unknown, message, assumptions }) {
 export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }) {
   const isShortage = ({ code, kind }) => kind && ["NO_CAPACITY", "NO_DEVICE"].includes(code);
   const isState = ({ code }) => code === "NODE_STATE";
+  const isAbsent = ({ message }) => message.startsWith("no node has");
+  const shortKind = ({ code, kind, subject }) => (code === "NO_DEVICE" && subject ? `${subject.replaceAll("|", " or ")} GPUs` : kind);
   const shortagesByPlace = new Map();
   const sentences = [];
   for (const set of sets) {
-    const kinds = set.blockers.filter(isShortage).map(({ kind }) => kind);
+    const kinds = set.blockers.filter((each) => isShortage(each) && !isAbsent(each)).map(shortKind);
     const place = qualifier(set.blockers.filter((each) => !isShortage(each)));
     const hold = set.blockers.find(({ code }) => HOLD_CODES.includes(code));
     if (kinds.length) shortagesByPlace.set(place, [...(shortagesByPlace.get(place) ?? []), kinds.join(" with ")]);
@@ -200,14 +202,18 @@ function describe({ code, rule, subject, message }) {
 }
 
 function qualifier(filters) {
-  const clause = ({ code, subject }) => NODE_CLAUSES[code] ?? (code === "POOL" ? `is in pool ${subject}` : `passes its ${words(code)} rule${subject && ` (${subject})`}`);
-  return filters.length ? ` that ${BOTH.format(filters.map(clause))}` : "";
+  const clause = ({ code, subject }) => NODE_CLAUSES[code] ?? `passes its ${words(code)} rule${subject && ` (${subject})`}`;
+  const phrases = filters.filter(({ nodes }) => nodes).map(({ nodes }) => ` ${nodes}`);
+  const clauses = filters.filter(({ nodes }) => !nodes).map(clause);
+  return phrases.join("") + (clauses.length ? ` that ${BOTH.format(clauses)}` : "");
 }
 
 /** The full answer of Explain, for a pending or hypothetical request. */
 export function explanationView(explanation) {
   const { verdict, never, chosen_node_id, changes, estimate, imposed_end_ms, reservation_id } = explanation;
-  const [tone, headline] = VERDICTS[verdict];
+  const { starting_count, members_count } = explanation;
+  const startsInPart = starting_count > 0 && starting_count < members_count;
+  const [tone, headline] = startsInPart ? ["warn", `${number(starting_count)} of ${number(members_count)} members can start now`] : VERDICTS[verdict];
   const section = (title, content) => h("div.section", h("h3", title), content);
   const list = (texts) => h("ul", texts.map((text) => h("li", sentence(text))));
   const steps = changes.filter(({ what }) => !RIVALS.includes(what)).map(({ what, message }) => message + whoCan(what));
@@ -220,12 +226,12 @@ export function explanationView(explanation) {
       "div.verdict",
       { class: tone },
       h("strong", headline),
-      chosen_node_id && h("span", "It would be placed on ", nodeLink(chosen_node_id), "."),
+      chosen_node_id && h("span", `${members_count > 0 ? "The first member" : "It"} would be placed on `, nodeLink(chosen_node_id), "."),
       reservation_id > 0 && h("span", `It would draw from reservation ${reservation_id}.`),
       imposed_end_ms > 0 && h("span", "A reservation would end it at ", fullTime(imposed_end_ms), "."),
       never && h("span", capitalize(never.message)),
     ),
-    causes.length > 0 && section("Why it waits", list(causes)),
+    causes.length > 0 && section(startsInPart ? "Why the others wait" : "Why it waits", list(causes)),
     steps.length > 0 && section("Smallest change that would admit it", h("div.remedy", list(steps))),
     rivals.length > 0 && h("p.hint.caveat", `Caveat: ${rivals.join("; ")}.`),
     estimate && section("Estimated start", estimateView(estimate)),

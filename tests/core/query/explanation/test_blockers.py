@@ -22,7 +22,7 @@ from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import meets_plans, verify
 from tests.core.oracle.quota_remedies import raised
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
-from tests.core.support.harness import Harness, new_state
+from tests.core.support.harness import HOUR, MINUTE, Harness, new_state
 from tests.marks import campaign
 from tests.service.support.past_states import random_entries
 
@@ -76,8 +76,8 @@ def test_constraint_limits_the_analysis_to_matching_nodes(harness: Harness):
     nowhere = (Constraint("zone", commands.IN, ("moon",)),)
     request = allocate("a", cpu=2000, constraints=nowhere)
     found = analyze(harness.state, request)
-    assert found.sets == ((Blocker("CONSTRAINTS", "zone", "", 1, 0),),)
-    assert found.changes == (Change("ADD", "", "cpu", 2000),)
+    assert found.sets == ((Blocker("CONSTRAINTS", "zone", "", 1, 0, nodes="with zone=moon"),),)
+    assert found.changes == (Change("ADD", "", "cpu", 2000, conditions="with zone=moon"),)
 
 
 def test_each_quota_and_provider_is_a_separate_blocker_set(harness: Harness):
@@ -169,16 +169,20 @@ def test_analysis_counts_the_gang_members_that_fit(harness: Harness):
     assert analyze(harness.state, allocate("a", cpu=1000, count=3, gang=True)).sets == ()
 
 
-def test_future_reservation_gives_the_longest_possible_duration(harness: Harness):
-    harness.submit_at(1002, reserve("r", cpu=2000, start_ms=9_000, duration_ms=1000))
+@pytest.mark.parametrize(
+    ("free_ms", "advised_ms"),
+    [(30 * MINUTE - 48, 28 * MINUTE), (2 * MINUTE, MINUTE), (50 * HOUR, 49 * HOUR)],
+)
+def test_future_reservation_gives_a_duration_that_still_fits_a_minute_later(
+    harness: Harness, free_ms, advised_ms
+):
+    harness.submit_at(1002, reserve("r", cpu=2000, start_ms=1002 + free_ms, duration_ms=1000))
     harness.submit_at(1002, commands.Cordon("small"))
-    request = allocate("a", cpu=1000, duration_ms=60_000)
-    found = analyze(harness.state, request)
+    found = analyze(harness.state, allocate("a", cpu=1000, duration_ms=99 * HOUR))
     assert found.sets == ((Blocker("RESERVED", "", "", 1, 0),),)
-    (change,) = found.changes
-    assert (change.what, change.amount) == ("SHORTER", 9_000 - harness.state.now_ms)
-    assert analyze(harness.state, allocate("a", cpu=1000, duration_ms=change.amount)).sets == ()
-    assert analyze(harness.state, allocate("a", cpu=1000, duration_ms=change.amount + 1)).sets
+    assert found.changes == (Change("SHORTER", "", "", advised_ms),)
+    request = allocate("a", cpu=1000, duration_ms=advised_ms)
+    assert harness.submit_at(1002 + MINUTE, request).rejection is None
 
 
 def test_without_a_fleet_a_node_must_be_added():
@@ -238,14 +242,18 @@ def test_remedy_releases_busy_gpus_instead_of_adding_any(
         if units:
             assert harness.submit_at(1001, allocate("x", gpu=units, gpu_models=(model,))).token
     request = allocate("a", cpu=1000, gpu=gpu, gpu_models=models)
-    assert analyze(harness.state, request).changes == (Change("FREE", "n1", "gpu", short),)
+    assert analyze(harness.state, request).changes == (
+        Change("FREE", "n1", "gpu", short, models=models),
+    )
 
 
 def test_remedy_adds_a_node_if_none_has_enough_gpus_of_the_model():
     harness = Harness(oracle=True)
     harness.submit_at(1000, node("n1", ("T4", "A100"), cpu=8000))
     request = allocate("a", gpu=2000, gpu_models=("T4",))
-    assert analyze(harness.state, request).changes == (Change("ADD", "", "gpu", 2000),)
+    assert analyze(harness.state, request).changes == (
+        Change("ADD", "", "gpu", 2000, models=("T4",)),
+    )
 
 
 def test_remedy_can_add_both_a_provider_and_a_node(harness: Harness):
@@ -253,7 +261,10 @@ def test_remedy_can_add_both_a_provider_and_a_node(harness: Harness):
     nowhere = (Constraint("zone", commands.IN, ("moon",)),)
     request = allocate("a", cpu=2000, api_quota=100, constraints=nowhere)
     found = analyze(harness.state, request)
-    assert found.changes == (Change("ADD", "", "api_quota", 100), Change("ADD", "", "cpu", 2000))
+    assert found.changes == (
+        Change("ADD", "", "api_quota", 100),
+        Change("ADD", "", "cpu", 2000, conditions="with zone=moon"),
+    )
     assert verify(harness.state, request, found) == []
 
 

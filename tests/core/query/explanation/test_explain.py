@@ -42,8 +42,8 @@ def test_nodes_are_counted_under_their_first_failing_filter(harness):
     assert explanation.verdict == MUST_WAIT
     assert explanation.blockers == (
         Blocker("NODE_STATE", "", "", 1, 2),
-        Blocker("CONSTRAINTS", "zone", "", 1, 2),
-        Blocker("NO_CAPACITY", "", "cpu", 3000, 0),
+        Blocker("CONSTRAINTS", "zone", "", 1, 2, nodes="with zone=east"),
+        Blocker("NO_CAPACITY", "", "cpu", 3000, 0, nodes="with zone=east"),
     )
 
 
@@ -67,7 +67,8 @@ def test_gpus_are_a_separate_filter(harness):
         "device": 1,
         "reserved": 0,
     }
-    assert Blocker("NO_DEVICE", "A100", "gpu", 200, 0) in explanation.blockers
+    absent = "no node has a GPU of model A100"
+    assert Blocker("NO_DEVICE", "A100", "gpu", 200, 0, message=absent) in explanation.blockers
     assert explain(harness.state, allocate("a", gpu=200)).verdict == FITS_NOW
 
 

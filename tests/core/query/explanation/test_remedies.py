@@ -1,25 +1,19 @@
 """A remedy, applied with real commands, admits the request that it is shown for."""
 
-import random  # noqa: TID251 - seeded
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Cancel, CommandEnvelope, Constraint, Origin, Release
+from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
-from raftalloc.core.scheduler.order.listing import ordered_request_ids
 from raftalloc.server.convert.explain import for_pending, for_request
-from raftalloc.service.reads.whatif import Fork
-from tests.core.oracle.quota_remedies import raised
-from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve, vector
-from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
+from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
+from tests.core.support.harness import DAY, HOUR, Harness
+from tests.core.support.remedies import EAST, IN_EAST, VariedCluster, follow_remedies
 from tests.marks import campaign
-
-IN_EAST = (("zone", "east"),)
-EAST = (Constraint("zone", commands.IN, ("east",)),)
 
 
 def queue(harness, agent="a", **settings):
@@ -237,166 +231,6 @@ def test_no_draw_is_advised_for_a_request_that_cannot_name_a_reservation(roles):
     assert ("DRAW" in [each.what for each in changes]) == (not roles)
 
 
-class RandomCluster:
-    """A small, overloaded cluster with quotas, gangs, durations, reservations and a cordon."""
-
-    def __init__(self, seed):
-        self.rng = rng = random.Random(seed)
-        self.nodes = {"p": provider("p", db_connections=8000)}
-        for name in "xyz"[: rng.randint(1, 3)]:
-            size = {"cpu": rng.choice((4000, 8000)), "memory": rng.choice((4096, 8192))}
-            zone = rng.choice(((), IN_EAST))
-            self.nodes[name] = node(name, ("T4",) * rng.choice((0, 2)), attributes=zone, **size)
-        self.harness = harness = Harness(*self.nodes.values(), replicas=None)
-        harness.submit(quota("team", cpu=rng.choice((6000, 99_000))), quota("a", "team"))
-        harness.submit(quota("b", "team", memory=4096), quota_with("c", allocations_max=3))
-        if rng.random() < 0.3:
-            harness.submit(commands.SetQueue(order=rng.choice((commands.FIFO, commands.PRIORITY))))
-        if rng.random() < 0.3:
-            harness.submit(
-                reserve("r", cpu=3000, start_ms=rng.choice((2000, HOUR)), duration_ms=DAY)
-            )
-        self.durations = rng.choice(((0,), (0, HOUR, 9 * HOUR), (HOUR // 2, 2 * HOUR, 9 * HOUR)))
-        self.requests = {}
-        for _ in range(rng.randint(4, 16)):
-            request = self.draw_request()
-            self.requests[harness.submit(request).subject] = request
-            harness.advance(HOUR if rng.random() < 0.05 else MINUTE)
-        if rng.random() < 0.2:
-            harness.submit(commands.Cordon("x"))
-
-    def draw_request(self):
-        rng = self.rng
-        sizes = {
-            "cpu": (1000, 2000, 4000),
-            "memory": (1024, 4096),
-            "gpu": (1000,),
-            "db_connections": (3000,),
-        }
-        kinds = rng.choices(list(sizes), (6, 3, 1, 1), k=2)
-        count, gang, gang_min = rng.choices(
-            ((1, False, 0), (2, False, 0), (2, True, 0), (3, True, 2)), (12, 1, 2, 1)
-        )[0]
-        return allocate(
-            rng.choice("abcd"),
-            priority=rng.choice((commands.MEDIUM, commands.MEDIUM, commands.HIGH)),
-            duration_ms=rng.choice(self.durations),
-            constraints=EAST if rng.random() < 0.15 else (),
-            count=count,
-            gang=gang,
-            terms=PlacementSpec(gang_min=gang_min),
-            wait_ms=DAY,
-            **{kind: rng.choice(sizes[kind]) for kind in kinds},
-        )
-
-
-class Operator:
-    """Follows a remedy on a copy of the cluster, one command at a time."""
-
-    def __init__(self, cluster):
-        self.cluster, self.fork = cluster, Fork(cluster.harness.state)
-        self.nodes, self.started, self.freed = dict(cluster.nodes), set(), Counter()
-        self.grants = []
-        self.holders = cluster.harness.live_grants()
-        cluster.rng.shuffle(self.holders)
-
-    def submit(self, command):
-        step = self.fork.submit(CommandEnvelope(command))
-        events = (record.event for _, _, record in step.events)
-        self.grants += [each for each in events if isinstance(each, Granted)]
-        self.started = {each.request_id for each in self.grants}
-        return step.outcome
-
-    def cancel(self, request_id):
-        self.submit(Cancel(request_id, self.cluster.requests[request_id].agent_id))
-
-    def wait_out(self, request_ids):
-        """End the requests that started before they could be cancelled."""
-        for grant in self.grants:
-            if grant.request_id in request_ids:
-                self.submit(Release(grant.allocation_id, grant.token, grant.agent_id))
-
-    def admits(self, request, request_id, changes):
-        # Cancel from the back of the queue, so that no rival starts in the place of another.
-        rivals = [each for change in changes for each in change.request_ids]
-        order = ordered_request_ids(self.fork.state)
-        for rival in sorted(rivals, key=order.index, reverse=True):
-            self.cancel(rival)
-        self.wait_out(rivals)
-        changed = request
-        for change in changes:
-            changed = self.apply(change, changed)
-        added = {each.kind: each.amount for each in changes if each.what == "ADD"}
-        if "db_connections" in added:
-            new = provider("new-provider", db_connections=added.pop("db_connections"))
-            self.submit(replace(new, attributes=IN_EAST))
-        if added:
-            self.submit(
-                node("new", ("T4",) * (added.pop("gpu", 0) // 1000), attributes=IN_EAST, **added)
-            )
-        if request_id and (changed == request or request_id in self.started):
-            return request_id in self.started
-        if request_id:
-            self.cancel(request_id)
-        return self.submit(changed).subject in self.started
-
-    def apply(self, change, request):
-        match change.what:
-            case "FREE":
-                self.release(change)
-            case "GROW":
-                old = self.nodes[change.subject]
-                capacity = Counter(dict(old.capacity)) + Counter({change.kind: change.amount})
-                self.nodes[change.subject] = replace(old, capacity=vector(capacity))
-                self.submit(self.nodes[change.subject])
-            case "READY":
-                self.submit(commands.Uncordon(change.subject))
-            case "RAISE_QUOTA":
-                self.submit(raised(self.fork.state, change))
-            case "FEWER" if change.subject:
-                return replace(
-                    request, terms=PlacementSpec(gang_min=request.terms.gang_min - change.amount)
-                )
-            case "FEWER":
-                return replace(request, count=request.count - change.amount)
-            case "SHORTER":
-                return replace(request, duration_ms=change.amount)
-            case "DRAW":
-                return replace(request, reservation_id=int(change.subject))
-        return request
-
-    def release(self, change):
-        key = change.subject, change.kind
-        for grant in list(self.holders):
-            parts = zip(grant.suppliers, grant.demand, strict=True)
-            held = {(supplier, kind): amount for supplier, (kind, amount) in parts}
-            if key in held and self.freed[key] < change.amount:
-                self.holders.remove(grant)
-                self.freed.update(held)
-                self.submit(Release(grant.allocation_id, grant.token, grant.agent_id))
-        assert self.freed[key] >= change.amount, f"nobody can {change.message}"
-
-
-def follow_remedies(seed):
-    """Yield each blocked request's ID (0 if hypothetical), changes, and whether they admit it."""
-    cluster = RandomCluster(seed)
-    state, new = cluster.harness.state, cluster.draw_request()
-    cases = [
-        (cluster.requests[each], each, for_pending(state, each, 0)) for each in state.queue.requests
-    ]
-    for request, request_id, found in (
-        *cases,
-        (new, 0, for_request(state, new, Origin().principal, 0)),
-    ):
-        # The operator cannot place a reservation that the cordon displaced.
-        if found.verdict != found.VERDICT_FITS_NOW and not state.waits.by_id:
-            yield (
-                request_id,
-                found.changes,
-                Operator(cluster).admits(request, request_id, found.changes),
-            )
-
-
 SEEDS_BY_SIDE_EFFECT = {
     "hold_awaiting_a_provider": 58,
     "new_plan": 158,
@@ -433,6 +267,10 @@ def test_remedy_allows_for_its_own_side_effects(seed):
         assert is_admitted or not changes, request_id
 
 
+def test_remedy_allows_for_a_kind_that_a_later_rival_leaves_uncontested():
+    assert all(is_admitted for _, _, is_admitted in follow_remedies(230, VariedCluster))
+
+
 @pytest.mark.slow
 def test_every_remedy_admits_its_request():
     seen, blocked = Counter(), 0
@@ -447,3 +285,13 @@ def test_every_remedy_admits_its_request():
             blocked += 1
     assert seen.keys() >= {"FREE", "READY", "ADD", "RAISE_QUOTA", "FEWER", "AHEAD", "OVERTAKING"}
     assert seen["nothing"] < 0.02 * blocked
+
+
+@pytest.mark.slow
+def test_every_remedy_for_a_confined_request_admits_it_a_minute_later():
+    seen = Counter()
+    for seed in range(campaign(short=30, long=1000)):
+        for request_id, changes, is_admitted in follow_remedies(seed, VariedCluster):
+            assert is_admitted or not changes, (seed, request_id, changes)
+            seen.update(each.what for each in changes)
+    assert seen.keys() >= {"FREE", "ADD", "RAISE_QUOTA", "FEWER", "SHORTER"}

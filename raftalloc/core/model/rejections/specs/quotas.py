@@ -19,6 +19,7 @@ from raftalloc.core.model.rejections.codes import (
 )
 from raftalloc.core.model.rejections.spec import (
     PLANNED,
+    SPENT,
     RejectionSpec,
     Variant,
 )
@@ -163,6 +164,16 @@ SPECS: Final = (
                 "not enough {kind} budget for this workflow in quota {subject}: {asked_time} requested, "
                 "{left_time} of {budget_time} left",
                 "request a shorter duration or raise the workflow budget",
+            ),
+            Variant(
+                "resources" + SPENT,
+                "the {kind} budget of quota {subject} is spent: none of {budget_time} is left",
+                "raise the budget with `raftalloc quota set --budget`",
+            ),
+            Variant(
+                "workflow_id" + SPENT,
+                "this workflow's {kind} budget in quota {subject} is spent: none of {budget_time} is left",
+                "raise its cap with `raftalloc quota set --workflow-budget`",
             ),
             Variant(
                 "usage",
