@@ -17,7 +17,6 @@ from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
-from raftalloc.client.handles.keys.replays import confirm_response
 from raftalloc.client.handles.pending import queued_part
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
@@ -97,6 +96,11 @@ def submit(
             except (asyncio.CancelledError, KeyboardInterrupt):
                 connection.show(result, lambda: _warn_still_queued(queued))
                 raise
+        if not result.replayed:
+            return result
+        # Imported late, because the client's model slows the start of every submission.
+        from raftalloc.client.handles.keys.replays import confirm_response
+
         return await confirm_response(client, request, result)
 
     result = connection.call(call)
