@@ -11,7 +11,7 @@ from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
 def draining(deadline_ms=HOUR, **settings):
     """Return a harness, an allocation on the draining node n0, and its replacement."""
-    harness = Harness(node("n0", cpu=4), **settings)
+    harness = Harness(node("n0", cpu=4), oracle=True, **settings)
     original = harness.submit(allocate(cpu=2)).subject
     harness.submit(node("n1", cpu=4), Drain("n0", deadline_ms, moves=True))
     return harness, original, harness.events(Migrating)[0].replacement

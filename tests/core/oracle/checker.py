@@ -258,7 +258,7 @@ class Oracle:
                 due = 0 < live.migrate_ms <= world.now_ms
                 assert due or isinstance(command, commands.Release)
             case events.MIGRATION_UNDONE:
-                assert any(
+                assert 0 < live.migrate_ms <= world.now_ms or any(
                     world.rows[each].state == LOST or world.rows[each].silent
                     for each in grant.suppliers
                 )

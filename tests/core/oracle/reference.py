@@ -527,6 +527,11 @@ class World(Limits, QueueOrder, NodeLoad):
             case _:
                 self._apply_request_event(event)
 
+    def _set_undo(self, original: Live, undo_ms: int) -> None:
+        """Set the time at which the replacement of a cancelled drain's migration ends."""
+        if original.replacement in self.live:
+            self.live[original.replacement].migrate_ms = undo_ms
+
     def _apply_request_event(self, event: Event) -> None:
         match event:
             case events.Queued():
@@ -572,7 +577,7 @@ class World(Limits, QueueOrder, NodeLoad):
                     devices=event.devices,
                 )
             case events.Ended():
-                del self.live[event.allocation_id]
+                self._set_undo(self.live.pop(event.allocation_id), 0)
                 self.ended[event.allocation_id] = event.reason
             case events.Withdrawn():
                 del self.waiting[event.request_id]
@@ -586,8 +591,10 @@ class World(Limits, QueueOrder, NodeLoad):
             case events.Migrating():
                 live = self.live[event.allocation_id]
                 live.replacement, live.migrate_ms = event.replacement, event.deadline_ms
+                self._set_undo(live, event.undo_ms)
             case events.Stayed():
                 live = self.live[event.allocation_id]
+                self._set_undo(live, 0)
                 live.replacement = live.migrate_ms = 0
             case events.Preempting():
                 live = self.live[event.allocation_id]
