@@ -10,6 +10,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rejections.record import AncestorLimit
 from raftalloc.core.placement.demand import Demand
@@ -22,7 +23,7 @@ from raftalloc.core.placement.filters import (
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import members_per_node
 from raftalloc.core.query.budget_renewal import with_spending
-from raftalloc.core.query.conditions import taints_to_tolerate, tolerating_all
+from raftalloc.core.query.conditions import describe_conditions, taints_to_tolerate, tolerating_all
 from raftalloc.core.scheduler.feasibility import (
     compile_request,
     end_time_ms,
@@ -42,6 +43,9 @@ def with_hidden_cause(
         case rejections.BUDGET_EXCEEDED:
             return with_spending(state, command, origin.principal, rejection)
         case rejections.UNSATISFIABLE | rejections.NO_CAPACITY:
+            if state.kinds.scope(rejection.subject) == NODE:
+                nodes = describe_conditions(command.terms.pool, command.constraints)
+                rejection = replace(rejection, nodes=nodes) if nodes else rejection
             if state.fleet.count_untolerated_taints(command.terms.tolerations).any():
                 return _with_taints(state, to_queued(state, command, origin), rejection)
     return rejection

@@ -467,8 +467,8 @@ def _describe_node_filter(record: records.Blocker) -> str:
     if record.code in _BLOCKER_MESSAGES:
         return _BLOCKER_MESSAGES[record.code].format(subject=record.subject)
     if record.nodes:
-        matching = f"there are {record.available}" if record.available > 1 else "there is one"
-        return f"it needs a node {record.nodes}, and {matching if record.available else 'there is none'}"
+        verb = "match" if record.available > 1 else "matches"
+        return f"it needs a node {record.nodes} ({record.available or 'none'} {verb})"
     rule = record.code.lower().replace("_", " ")
     if record.subject:
         rule += f" {record.subject}"

@@ -74,12 +74,12 @@ def test_busy_gpus_are_named_with_their_condition_and_holders(harness, terms, ca
         ),
         (
             allocate(cpu=1000, constraints=in_zone("ap")),
-            "it needs a node with zone=ap, and there is none",
+            "it needs a node with zone=ap (none matches)",
             "with zone=ap that has 1 core",
         ),
         (
             allocate(cpu=1000, constraints=in_zone("us"), terms=BATCH),
-            "it needs a node in pool batch, and there is one",
+            "it needs a node in pool batch (1 matches)",
             "in pool batch with zone=us that has 1 core",
         ),
     ],
@@ -89,6 +89,17 @@ def test_new_node_is_advised_with_every_condition(harness, request_, cause, addi
     assert cause in causes
     assert cause in in_sets
     assert changes == [f"add a node or provider {addition}"]
+
+
+def test_rejection_names_the_nodes_that_it_counts(harness):
+    message, _ = reject(harness, allocate(gpu=1000, constraints=in_zone("eu")))
+    assert message.endswith("0 of 2 GPUs are free on nodes with zone=eu")
+
+
+def test_nodes_without_gpus_are_no_cause_beside_a_busy_model(harness):
+    harness.submit(node("cpu-only", cpu=1000))
+    causes, _, _ = explain(harness, allocate(gpu=1000, gpu_models=("A100",)))
+    assert causes == ["A100: 1 GPU requested, 0 available"]
 
 
 def test_release_names_the_model_on_a_node_with_several():
@@ -111,7 +122,7 @@ def test_request_that_would_fit_but_for_a_taint_is_told_so(size):
     harness.submit(node("tiny", cpu=500, taints=(("spot", ""),)), allocate(cpu=1000))
     request = allocate(**size)
     message, remedy = reject(harness, request)
-    assert message.endswith("it would fit if it tolerated the taint repair=yes")
+    assert message.endswith("nodes with the taint repair=yes, which it does not tolerate")
     assert "`--term tolerate:repair=yes`" in remedy
     assert any("without the taint repair=yes" in each for each in explain(harness, request)[0])
     tolerant = PlacementSpec(tolerations=(Toleration("repair", ("yes",)),))

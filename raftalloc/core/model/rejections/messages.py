@@ -112,8 +112,12 @@ def describe(rejection: Rejection) -> str:
         template += f"; {verb} {', '.join(rejection.subtypes)}"
     if rejection.taints:
         values["taints"] = " and ".join(rejection.taints)
-        fits = "it would fit if it tolerated the taint {taints}"
-        template = fits if rejection.code == UNSATISFIABLE else f"{template}; {fits}"
+        lead_in = (
+            "it fits only on nodes"
+            if rejection.code == UNSATISFIABLE
+            else f"{template}; it fits now on nodes"
+        )
+        template = lead_in + " with the taint {taints}, which it does not tolerate"
     if ancestor := rejection.ancestor:
         values["ancestor"] = describe_ancestor(ancestor)
         template += "; {ancestor}"
@@ -162,6 +166,8 @@ def _describe_free(rejection: Rejection, values: _Placeholders) -> str:
         amounts = [format_quantity(kind, each) for each in (free, rejection.capacity)]
         verb = "is" if "1" in amounts else "are"
         text = f"{' of '.join(amounts)} {display_unit(kind)} {verb} free"
+    if rejection.nodes:
+        text += f" on nodes {rejection.nodes}"
     if values["free_most"] != values["free"]:
         text += f", but at most {values['free_most']} on one {values['supplier']}"
     return text

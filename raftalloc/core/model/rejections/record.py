@@ -59,9 +59,9 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved`, `late`, `ancestor`, `taints`, `subtypes`, `fits_tentatively`, `in_the_way` (the work that
-    keeps a window tentative), `reserved_nodes` (those that a draw rules out) and `capacity` (the eligible total of
-    the short kind) are added to replies and never stored.
+    `unready`, `reserved`, `late`, `ancestor`, `taints`, `nodes`, `subtypes`, `fits_tentatively`, `in_the_way` (the
+    work that keeps a window tentative), `reserved_nodes` (those that a draw rules out) and `capacity` (the eligible
+    total of the short kind) are added to replies and never stored.
     `blocker` is only passed on to the `Refused` event.
     """
 
@@ -80,6 +80,7 @@ class Rejection:
     in_the_way: str = dataclasses.field(default="", compare=False, repr=False)
     reserved_nodes: str = dataclasses.field(default="", compare=False, repr=False)
     taints: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
+    nodes: str = dataclasses.field(default="", compare=False, repr=False)
     ancestor: AncestorLimit | None = dataclasses.field(default=None, compare=False, repr=False)
 
     def number(self, name: str) -> int:

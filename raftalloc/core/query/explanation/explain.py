@@ -584,6 +584,8 @@ def _node_blockers(state: State, demand: Demand, excluded: list[tuple[str, int]]
                 blockers.append(Blocker(RESERVED, "", "", 1, 0))
         elif name != "taint" or count == fleet.node_count or describe_untainted(state, demand):
             blockers.append(filter_blocker(state, demand, name, fleet.node_count - count))
+    if any(each.code == NO_DEVICE and each.available < each.requested for each in blockers):
+        return [each for each in blockers if not _is_another_models(each)]
     return blockers
 
 
