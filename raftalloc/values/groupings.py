@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
 
 DAY: Final = "day"
+
+DayLister = Callable[[int, int], dict[int, str]]
+"""Gives the dates of a period by their starts. Analytics cannot read the time zone database itself."""
 
 
 def split_groupings(by: str | Sequence[str]) -> tuple[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterator
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import cache
 from typing import Final
@@ -58,17 +57,13 @@ def month_name(at_ms: int, zone: str) -> str:
     return f"{_date(at_ms, zone):%Y-%m}"
 
 
-def day_name(at_ms: int, zone: str) -> str:
-    """Return the day that contains a time, such as `2026-11-30`."""
-    return _date(at_ms, zone).isoformat()
-
-
-def day_starts(from_ms: int, until_ms: int, zone: str) -> Iterator[int]:
-    """Yield the start of the day that contains `from_ms`, and of later ones before `until_ms`."""
+def list_days(zone: str, from_ms: int, until_ms: int) -> dict[int, str]:
+    """Return the date, by its start, of the day that contains `from_ms` and later ones before `until_ms`."""
     day = _date(from_ms, zone)
-    yield _midnight_ms(day, zone)
+    days = {_midnight_ms(day, zone): day.isoformat()}
     while (start_ms := _midnight_ms(day := day + timedelta(days=1), zone)) < until_ms:
-        yield start_ms
+        days[start_ms] = day.isoformat()
+    return days
 
 
 def _date(at_ms: int, zone: str) -> date:

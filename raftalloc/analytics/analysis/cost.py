@@ -54,8 +54,7 @@ from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.core.model.throttling.throttle import REQUESTS
 from raftalloc.core.quota.spending import weigh
-from raftalloc.values.groupings import DAY, grouped_fields
-from raftalloc.values.zones import day_name, day_starts
+from raftalloc.values.groupings import DAY, DayLister, grouped_fields
 
 GROUPINGS: Final = ("team", "agent_type", "agent", "workflow", "pool", KIND, MODEL, DAY)
 DEFAULT_PERIOD_MS: Final = 30 * DAY_MS
@@ -141,16 +140,20 @@ def analyze(
     view: View,
     request: analytics_pb2.CostRequest,
     prices: PricesSet,
+    *,
+    list_days: DayLister | None = None,
 ) -> analytics_pb2.CostResponse:
-    """Price the request's period. Days are those of its time zone."""
+    """Price the request's period. Costs by day need `list_days`."""
     view = view._replace(has_fleet=view.has_fleet and not selected_groups(request))
     history = History.for_request(reader, view, request, DEFAULT_PERIOD_MS)
     unpriced: Unpriced = defaultdict(float)
     parts = list(_split_by_price(history, prices, unpriced))
     is_by_day = DAY in (request.by, request.then_by)
-    days = []
+    dates = {}
     if request.daily or is_by_day:
-        days = list(day_starts(history.start_ms, history.until_ms, request.timezone))
+        assert list_days is not None, "costs by day need the days"
+        dates = list_days(history.start_ms, history.until_ms)
+    days = list(dates)
     listed_days = days if request.daily else []
     costs: dict[Group, analytics_pb2.GroupCost] = defaultdict(
         lambda: analytics_pb2.GroupCost(daily=[0] * len(listed_days))
@@ -160,7 +163,7 @@ def analyze(
     for part, pricing in parts:
         for at_ms, day in part.split(days[1:]):
             position = max(0, bisect_right(days, at_ms) - 1)
-            date = day_name(days[position], request.timezone) if is_by_day else ""
+            date = dates[days[position]] if is_by_day else ""
             if is_by_day and day.period().from_ms != at_ms:
                 history.warn(COARSE_DAYS_WARNING)
             for group, cost in _price_groups(day, pricing, request, bills, models, date).items():

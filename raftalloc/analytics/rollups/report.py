@@ -28,8 +28,7 @@ from raftalloc.analytics.rollups.selection import Selection
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.resources.custom_kinds import is_cache_subtype
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.groupings import DAY, grouped_fields
-from raftalloc.values.zones import day_name, day_starts
+from raftalloc.values.groupings import DAY, DayLister, grouped_fields
 
 _ACCOUNTS: Final = {
     ledger.USED: measures.ALLOCATED.name,
@@ -69,11 +68,11 @@ def build_report(
     level: int,
     rates: Rates | None,
     then_by: str = "",
-    zone: str = "",
+    list_days: DayLister | None = None,
 ) -> Report:
     """Report a period, grouped by one or two of `ledger.GROUPINGS`. Raises InvalidRequest."""
     fields = grouped_fields(by, then_by)
-    source = _Source(reader, fields, reader.resolve(from_ms, until_ms), level, zone)
+    source = _Source(reader, fields, reader.resolve(from_ms, until_ms), level, list_days)
     totals: Counter[LineKey] = Counter()
     for account, measure in _ACCOUNTS.items():
         for group, heirs, (kind, node_class), units in source.read(
@@ -102,14 +101,16 @@ def build_report(
 class _Source:
     """Reads measures for one report, so that all of them name the same groups."""
 
-    def __init__(self, reader: Reader, by: Group, period: Period, level: int, zone: str) -> None:
+    def __init__(
+        self, reader: Reader, by: Group, period: Period, level: int, list_days: DayLister | None
+    ) -> None:
         self._reader = reader
         self._by = by
         self._level = level
         self._admission = Admission()
         self.period = period
         self.warnings: dict[str, None] = {}
-        self._parts = self._split_days(zone) if DAY in by else {"": period}
+        self._parts = self._split_days(list_days) if DAY in by else {"": period}
 
     def read(
         self, account: str, measure: str, *details: str
@@ -169,19 +170,20 @@ class _Source:
                 yield {DAY: day, **dict(zip(stored, group, strict=True))}, amount
         self.warnings.update(dict.fromkeys(merge_warnings(selection)))
 
-    def _split_days(self, zone: str) -> dict[str, Period]:
+    def _split_days(self, list_days: DayLister | None) -> dict[str, Period]:
         """Cut the period as near to each local midnight as the rollups allow."""
+        assert list_days is not None, "a report by day needs the days"
         period = self.period
         first_ms = max(period.from_ms, self._reader.query(Query((), 0)).first_ms or period.until_ms)
-        first_day, *later_days = day_starts(first_ms, period.until_ms, zone)
+        (_, name), *later_days = list_days(first_ms, period.until_ms).items()
         parts = {}
-        name, rest = day_name(first_day, zone), period
-        for midnight_ms in later_days:
+        rest = period
+        for midnight_ms, date in later_days:
             cut_ms = max(rest.from_ms, self._reader.resolve(midnight_ms, 0).from_ms)
             if cut_ms != midnight_ms:
                 self.warnings[COARSE_DAYS_WARNING] = None
             parts[name] = replace(rest, until_ms=cut_ms, ends_now=False)
-            name, rest = day_name(midnight_ms, zone), replace(rest, from_ms=cut_ms)
+            name, rest = date, replace(rest, from_ms=cut_ms)
         return {**parts, name: rest}
 
 

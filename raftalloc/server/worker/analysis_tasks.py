@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.analytics.analysis import (
@@ -18,7 +19,7 @@ from raftalloc.analytics.analysis.past_spending import read_spending
 from raftalloc.analytics.analysis.projection import BudgetBalance
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.server.convert.costs import parse_price_list
-from raftalloc.values.zones import month_bounds, month_name
+from raftalloc.values.zones import list_days, month_bounds, month_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -100,10 +101,10 @@ def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequen
 def _price(
     reader: Reader, view: View, request: analytics_pb2.CostRequest, prices: PricesSet
 ) -> analytics_pb2.CostResponse:
-    """Resolve the month here, because it depends on the host's time zone database."""
+    """Resolve the month and days here, because they depend on the host's time zone database."""
     zone = request.timezone = request.timezone or prices.timezone or "UTC"
     if request.month:
         request.from_ms, request.until_ms = month_bounds(request.month, zone, reader.now_ms)
     if request.line_step_ms:
         return invoices.itemize(reader, view, request, prices)
-    return cost.analyze(reader, view, request, prices)
+    return cost.analyze(reader, view, request, prices, list_days=partial(list_days, zone))

@@ -6,6 +6,7 @@ serialized response, so that the replica's event loop builds no rows.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.analytics.rollups.history import HistoryQuery, read_history
@@ -22,6 +23,7 @@ from raftalloc.server.worker.analysis_tasks import (
     patterns,
     recent_calls,
 )
+from raftalloc.values.zones import list_days
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -49,7 +51,7 @@ def _report(reader: Reader, data: bytes) -> bytes:
         level=reports.team_level(request),
         rates=reports.parse_rates(request),
         then_by=request.then_by,
-        zone=request.timezone,
+        list_days=partial(list_days, request.timezone),
     )
     return reports.report_to_proto(report).SerializeToString()
 

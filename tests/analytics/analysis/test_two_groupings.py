@@ -3,6 +3,7 @@
 import csv
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from itertools import permutations
 
 import pytest
@@ -15,6 +16,7 @@ from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.rollups.report import build_report
 from raftalloc.cli.commands.analyze.records import write_cost
 from raftalloc.core.model.commands import Resize
+from raftalloc.values.zones import list_days
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.analytics.analysis.test_monthly_bill import NOVEMBER, at_ms, bill
 from tests.core.support.budgets import set_prices
@@ -70,7 +72,8 @@ def test_every_pair_of_cost_groupings_adds_up(two_days):
 def test_every_pair_of_usage_groupings_adds_up(two_days):
     def report(by, then_by=""):
         reader, rates = Reader(two_days.fold, 0), Rates({("cpu", ""): 10**12}, "sum")
-        return build_report(reader, by, 0, 0, level=1, rates=rates, then_by=then_by, zone=BERLIN)
+        days = partial(list_days, BERLIN)
+        return build_report(reader, by, 0, 0, level=1, rates=rates, then_by=then_by, list_days=days)
 
     def sum_by(found, field):
         totals = Counter()
