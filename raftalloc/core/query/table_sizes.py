@@ -10,6 +10,7 @@ from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.scheduling.reservation_templates import TEMPLATES_MAX
 from raftalloc.core.model.throttling.throttle import LIMITS_MAX
 from raftalloc.core.state.quotas.tree import QUOTAS_MAX
+from raftalloc.core.state.reservations.definitions import count_limited
 from raftalloc.core.state.root import State
 from raftalloc.core.state.unused_kinds import unused_kinds
 
@@ -37,7 +38,7 @@ def table_sizes(state: State) -> list[TableSize]:
         TableSize("roles", len(state.access.roles), access.ROLES_MAX, "delete unused roles"),
         TableSize(
             "series_and_triggers",
-            len(state.templates.by_id),
+            count_limited(state),
             TEMPLATES_MAX,
             "cancel unused recurring and triggered reservations",
         ),

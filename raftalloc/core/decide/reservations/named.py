@@ -55,7 +55,7 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     if old:
         rejection = _check_change(state, old, [] if may_stay else outdated, command, origin)
     else:
-        rejection = templates.check_template_limit(state)
+        rejection = templates.check_template_limit(state, command)
     rejection = (
         rejection
         or _check_window(state, command)
@@ -71,9 +71,9 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
         # One without draws can still be booked anew, on other nodes.
         if isinstance(result, Outcome) or in_place.count_draws(state, outdated):
             return result
-    needs_template = old is not None and old.reservation_id not in state.templates.by_id
-    if needs_template and (rejection := templates.check_template_limit(state)):
+    if old and (rejection := templates.check_template_limit(state, command, old)):
         return rejection
+    needs_template = old is not None and old.reservation_id not in state.templates.by_id
     reservation_id = old.reservation_id if old else 0
     # The planner must see the capacity and quota of the old bookings as free, so they end first.
     # If the new definition does not fit, `undo` books them again.

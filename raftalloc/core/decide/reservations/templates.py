@@ -54,6 +54,7 @@ from raftalloc.core.scheduler.grants import check_agent_type
 from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.definitions import count_limited, is_limited
 from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
 
@@ -79,7 +80,8 @@ def to_command(event: ReservationDefined) -> Reserve:
 
 def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
     """Create a recurring or conditional reservation, unless it could never be booked."""
-    rejection = check_template_limit(state) or check_definition(state, command, origin.principal)
+    rejection = check_template_limit(state, command)
+    rejection = rejection or check_definition(state, command, origin.principal)
     if rejection:
         return rejection
     defined = build_defined_event(state, command, state.next_id, origin.principal)
@@ -87,8 +89,13 @@ def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
     return Outcome(DONE, defined.reservation_id, 1)
 
 
-def check_template_limit(state: State) -> Rejection | None:
-    if len(state.templates.by_id) < TEMPLATES_MAX:
+def check_template_limit(
+    state: State, command: Reserve, replaced: ReservationDefined | None = None
+) -> Rejection | None:
+    """Reject a definition that needs a place of its own while all `TEMPLATES_MAX` are taken."""
+    if not is_limited(state, command) or (replaced and is_limited(state, replaced)):
+        return None
+    if len(state.templates.by_id) < TEMPLATES_MAX or count_limited(state) < TEMPLATES_MAX:
         return None
     subject = "recurring and conditional reservations"
     limit = (("limit", TEMPLATES_MAX),)

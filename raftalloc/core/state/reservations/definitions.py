@@ -1,10 +1,11 @@
-"""The definition that a change of a reservation by ID starts from."""
+"""Find the definition of a reservation, and count the definitions whose number is limited."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from raftalloc.core import work
+from raftalloc.core.model.commands import Reserve
 from raftalloc.core.model.events import AWAITING_CAPACITY, AWAITING_QUOTA, ReservationDefined
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
@@ -50,3 +51,17 @@ def find_definition(state: State, reservation_id: int) -> ReservationDefined | N
         tentative=any(each.reason in (AWAITING_CAPACITY, AWAITING_QUOTA) for each in risks if each),
         tenant=tenant_of(state, first.principal, first.agent_type),
     )
+
+
+def is_limited(state: State, definition: Reserve | ReservationDefined) -> bool:
+    """Return whether a template counts towards `TEMPLATES_MAX`.
+
+    That of a single window ends with its booking, so `RESERVATIONS_MAX` already bounds their number.
+    """
+    return bool(definition.cron or definition.trigger) or not state.rules.uncounted_single_windows
+
+
+def count_limited(state: State) -> int:
+    """Return the number of templates that count towards `TEMPLATES_MAX`."""
+    templates = work.counted(state.templates.by_id.values(), 1)
+    return sum(is_limited(state, each.event) for each in templates)
