@@ -18,6 +18,7 @@ from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.handles.holders import describe_reason
 from raftalloc.client.handles.pending import queued_part
+from raftalloc.client.handles.replacements import follow_migrations
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
 from raftalloc.client.rpc.receipts import Receipt
@@ -109,10 +110,20 @@ def submit(
     connection.show(result, lambda: _print_result(result))
     if queued_part(result) is not None:
         raise typer.Exit(int(Exit.QUEUED))
-    if (granted := len(result.granted.allocations)) < request.count:
-        state = "are live" if result.replayed else "were granted"
+    _require_all_live(request, result)
+
+
+def _require_all_live(
+    request: allocator_pb2.AllocateRequest, result: allocator_pb2.AllocateResponse
+) -> None:
+    """Fail unless every member is held. Early members can end while `--follow` awaits the rest."""
+    members = result.granted.allocations
+    live = sum(each.state != each.STATE_ENDED for each in members)
+    count = max(request.count, 1)
+    if live < count:
+        state = "are live" if result.replayed or live < len(members) else "were granted"
         output.print_line(
-            f"only {granted} of {request.count} members {state}; the rest are not queued",
+            f"only {live} of {count} members {state}; the rest are not queued",
             note="release the granted ones if you do not need them",
             error=True,
         )
@@ -144,9 +155,8 @@ async def _follow_request(
     granted = [allocation.id for allocation in result.granted.allocations]
     withdrawn = ""
     waiting = queued.waiting_count
-    if (
-        result.replayed and not request.gang
-    ):  # The events include the grants since the first attempt.
+    if result.replayed and not request.gang:
+        # The events include the grants since the first attempt.
         waiting = max(request.count, 1) - len(granted)
     watch_request = events_pb2.WatchRequest(
         from_index=result.index,
@@ -189,7 +199,10 @@ async def _fetch_grants(
     result = allocator_pb2.AllocateResponse(index=first.index, replayed=first.replayed)
     for allocation_id in allocation_ids:
         response = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
-        result.granted.allocations.append(response.allocation)
+        allocation = response.allocation
+        if allocation.end_reason == "MIGRATED":
+            allocation = await follow_migrations(client, allocation_id)
+        result.granted.allocations.append(allocation)
     return result
 
 

@@ -35,3 +35,17 @@ def test_a_repeat_follows_a_migration(cli, replica):
     cli(f"allocation release {original}")
     (replacement,) = json.loads(cli("allocation list --json").stdout)["allocations"]
     assert granted_id(cli(line)) == replacement["id"] != original
+
+
+def test_a_repeat_fails_once_the_lease_has_expired(cli, replica):
+    replica.register_node("n", {"cpu": 1})
+    line = "submit cpu=1 -a job --lease 1s --key k"
+    cli(line)
+    cli("submit cpu=1 -a other --wait 1m --follow")
+    assert "has already ended: LEASE_EXPIRED" in cli(line, 1).stderr
+
+
+def test_follow_fails_if_an_early_member_has_ended(cli, replica):
+    replica.register_node("n", {"cpu": 1})
+    result = cli("submit cpu=1 -a job --count 2 --duration 1s --wait 1m --follow", 1)
+    assert "of 2 members are live" in result.stderr
