@@ -8,7 +8,7 @@ import numpy as np
 
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Allocate, Origin
+from raftalloc.core.model.commands import Allocate, Origin, Reserve
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.model.rejections import Rejection
@@ -22,11 +22,12 @@ from raftalloc.core.placement.filters import (
 )
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import members_per_node
+from raftalloc.core.placement.reservations import compile_reserved
 from raftalloc.core.query.budget_renewal import with_spending
 from raftalloc.core.query.conditions import describe_conditions, taints_to_tolerate, tolerating_all
 from raftalloc.core.scheduler.feasibility import (
-    compile_request,
     end_time_ms,
+    known_options,
     place_members,
     required_members,
 )
@@ -51,32 +52,57 @@ def with_hidden_cause(
     return rejection
 
 
+def with_reservation_taints(state: State, command: Reserve, rejection: Rejection) -> Rejection:
+    """Name the taints of the only nodes that could hold a reservation, which cannot tolerate any."""
+    if rejection.code != rejections.UNSATISFIABLE:
+        return rejection
+    if rejection.field not in ("constraints", "tolerations"):
+        return rejection
+    demand = compile_reserved(state, command, command.demand)
+    if isinstance(demand, Demand) and (taints := _taints_when_idle(state, demand, 1)):
+        return replace(rejection, field="resources", subject="", taints=taints)
+    return rejection
+
+
 def _with_taints(state: State, queued: Queued, rejection: Rejection) -> Rejection:
-    """Name the taints without which a request would fit, now or on an idle fleet."""
-    demand = compile_request(state, queued)
-    if not isinstance(demand, Demand) or demand.roles or queued.reservation_id:
+    """Name the taints without which one of a request's options would fit, now or on an idle fleet."""
+    if queued.terms.roles or queued.reservation_id:
         return rejection
-    if not demand.node_parts:
-        return rejection
-    tolerant = tolerating_all(demand)
     members = required_members(state, queued)
-    if rejection.code == rejections.UNSATISFIABLE:
-        rows = np.flatnonzero(matching_nodes(state, tolerant))
-        taints = taints_to_tolerate(
-            state, demand, rows, members_when_empty(state, demand, rows), members
-        )
-        if not taints or max_members_when_empty(state, tolerant) < members:
-            return rejection
-        return replace(rejection, field="tolerations", subject="", taints=taints)
+    for option, demand in known_options(state, queued):
+        if not demand.node_parts:
+            continue
+        if rejection.code == rejections.NO_CAPACITY:
+            if taints := _taints_now(state, option, demand, members):
+                return replace(rejection, taints=taints)
+        elif taints := _taints_when_idle(state, demand, members):
+            return replace(rejection, field="tolerations", subject="", taints=taints)
+    # A large enough node is tainted and lacks something else, so neither is the cause.
+    is_confined = queued.constraints or queued.terms.pool
+    if rejection.field == "constraints" and rejection.subject and not is_confined:
+        return replace(rejection, field=f"resources.{rejection.subject}")
+    return rejection
+
+
+def _taints_when_idle(state: State, demand: Demand, members: int) -> tuple[str, ...]:
+    tolerant = tolerating_all(demand)
+    if max_members_when_empty(state, tolerant) < members:
+        return ()
+    rows = np.flatnonzero(matching_nodes(state, tolerant))
+    return taints_to_tolerate(state, demand, rows, members_when_empty(state, demand, rows), members)
+
+
+def _taints_now(state: State, option: Queued, demand: Demand, members: int) -> tuple[str, ...]:
+    tolerant = tolerating_all(demand)
     capacity = FreeCapacity(state)
     rows = np.flatnonzero(feasible_nodes(state, capacity, tolerant))
     room = members_per_node(state, capacity, demand, rows)
     taints = taints_to_tolerate(state, demand, rows, room, members)
     if taints and place_members(
-        state, capacity, queued, tolerant, end_time_ms(state, queued), members
+        state, capacity, option, tolerant, end_time_ms(state, option), members
     ):
-        return replace(rejection, taints=taints)
-    return rejection
+        return taints
+    return ()
 
 
 def _with_ancestor(state: State, rejection: Rejection) -> Rejection:

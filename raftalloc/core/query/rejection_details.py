@@ -27,7 +27,7 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.reservations import compile_reserved
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
 from raftalloc.core.query.budget_renewal import with_renewal
-from raftalloc.core.query.hidden_causes import with_hidden_cause
+from raftalloc.core.query.hidden_causes import with_hidden_cause, with_reservation_taints
 from raftalloc.core.query.late_reservations import find_keeper, find_late
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.query.own_reservations import find_drawable
@@ -62,6 +62,8 @@ def add_rejection_details(
     if isinstance(command, Allocate):
         command = durations.with_default(state, command)
         rejection = with_hidden_cause(state, command, envelope.origin, rejection)
+    if isinstance(command, Reserve):
+        rejection = with_reservation_taints(state, command, rejection)
     if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
         rejection = _with_tentative(state, command, envelope.origin.principal, rejection, view)

@@ -6,11 +6,11 @@ import pytest
 
 from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin
-from raftalloc.core.model.scheduling.placement_spec import PlacementSpec, Toleration
+from raftalloc.core.model.scheduling.placement_spec import Alternative, PlacementSpec, Toleration
 from raftalloc.core.query.holders import find_shortage, largest_holders
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.server.convert.explain import for_request
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import Harness
 
 REPAIR = (("repair", "yes"),)
@@ -135,3 +135,38 @@ def test_irrelevant_taint_is_not_blamed(cores):
     harness.submit(allocate(cpu=1000))
     causes, in_sets, _ = explain(harness, allocate(cpu=cores))
     assert "taint" not in " ".join([*reject(harness, allocate(cpu=cores)), *causes, *in_sets])
+
+
+@pytest.fixture
+def tainted():
+    return Harness(
+        node("big", cpu=8000, memory=1024, taints=REPAIR), node("small", cpu=2000, memory=4096)
+    )
+
+
+@pytest.mark.parametrize("cores", [2000, 4000])
+def test_taint_in_the_way_of_an_alternative_is_named(tainted, cores):
+    tainted.submit(allocate(cpu=1000))
+    terms = PlacementSpec(alternatives=(Alternative((("cpu", cores),)),))
+    assert "tolerate:repair=yes" in reject(tainted, allocate(cpu=16_000, terms=terms))[1]
+
+
+def test_request_without_constraints_is_not_told_to_relax_them(tainted):
+    message, remedy = reject(tainted, allocate(cpu=4000, memory=2048))
+    assert message.startswith("no node has enough cpu capacity")
+    assert "constraint" not in remedy
+
+
+def test_reservation_is_told_of_the_taint_but_not_to_tolerate_it(tainted):
+    message, remedy = reject(tainted, reserve(cpu=4000, start_ms=0, duration_ms=60_000))
+    assert "the taint repair=yes" in message
+    assert remedy.startswith("a reservation cannot tolerate taints")
+
+
+def test_holders_on_a_tainted_node_are_not_named(tainted):
+    tolerant = PlacementSpec(tolerations=(Toleration(),))
+    tainted.submit(allocate("far", cpu=8000, terms=tolerant), allocate("near", cpu=2000))
+    request = allocate(cpu=1000)
+    shortage = find_shortage(tainted.state, request, Origin(), tainted.submit(request).rejection)
+    holders = largest_holders(tainted.state, shortage, "", None)
+    assert [each.agent_id for each in holders] == ["near"]

@@ -187,6 +187,10 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
         return remedy.replace("--name ID", f"--name {rejection.subject}")
     if rejection.subtypes and rejection.code != QUOTA_EXCEEDED:
         return f"request one of those, or {remedy}"
+    if rejection.taints and (rejection.code, rejection.field) == (UNSATISFIABLE, "resources"):
+        return (
+            "a reservation cannot tolerate taints: remove the taint, or register a node without it"
+        )
     if rejection.taints:
         terms = " ".join(f"--term {shlex.quote(f'tolerate:{each}')}" for each in rejection.taints)
         tolerate = f"add a toleration (`{terms}`) if the work may run on such a node"
