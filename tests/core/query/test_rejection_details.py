@@ -48,7 +48,7 @@ def test_rejection_names_the_owning_principal(harness: Harness, command: Command
         "alice",
     )
     assert "alice" in describe(detailed)
-    assert "certificate" in suggest_remedy(detailed)
+    assert "allocation terminate" in suggest_remedy(detailed)
 
 
 def test_rejection_within_one_principal_concerns_the_agent(harness: Harness):
