@@ -29,9 +29,12 @@ _REFUSED_LOGIN: Final = re.compile(
 """Errors during connection have no SQLSTATE. Any that are not recognized here are retried."""
 _READ_ONLY: Final = "session is read-only"
 _RETRIED_ERRORS: Final = (
-    psycopg.OperationalError,
+    psycopg.OperationalError,  # Connections, deadlocks, resources, shutdowns and most timeouts.
     psycopg.InterfaceError,
     psycopg.errors.IdleInTransactionSessionTimeout,
+    psycopg.errors.TransactionTimeout,
+    psycopg.errors.SnapshotTooOld,
+    psycopg.errors.InternalError_,  # Such as "tuple concurrently updated", after a GRANT.
     psycopg.errors.ReadOnlySqlTransaction,  # A standby, which may be promoted.
     psycopg.errors.UndefinedTable,  # The schema was dropped during a step.
 )

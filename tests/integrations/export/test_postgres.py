@@ -398,6 +398,29 @@ def test_a_blocked_statement_times_out(run, tmp_path, postgres):
     run(scenario())
 
 
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        *(
+            (sqlstate, DestinationUnavailable)
+            for sqlstate in ("25P03", "25P04", "40P01", "55P03", "57014", "57P05", "72000", "XX000")
+        ),
+        ("insufficient_privilege", InvalidRequest),
+        ("undefined_column", InvalidRequest),
+    ],
+)
+def test_only_errors_that_can_pass_are_retried(run, postgres, condition, expected):
+    async def scenario():
+        database = Database(postgres.url, "raftalloc", WAIT_TIMEOUT_S)
+        with pytest.raises(expected, match="PostgreSQL: no"):
+            async with database.transaction() as transaction:
+                await transaction.execute(
+                    f"DO $$ BEGIN RAISE 'no' USING ERRCODE = '{condition}'; END $$"
+                )
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("style", ["German", "SQL, DMY", "Postgres"])
 def test_the_date_style_does_not_matter(run, tmp_path, postgres, monkeypatch, style):
     async def scenario():
