@@ -51,7 +51,7 @@ def _load_exporter(name: str) -> SpanExporter:
             os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "").strip()
             or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL", "").strip()
             or "grpc"
-        )
+        ).lower()
         if protocol not in _OTLP_EXPORTERS:
             raise ValueError(f"the OTLP protocol {protocol!r} is not grpc or http/protobuf")
         name = _OTLP_EXPORTERS[protocol]

@@ -101,7 +101,7 @@ def test_a_missing_extra_is_named(port):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("protocol", "start"), [("grpc", grpc_receiver), ("http/protobuf", http_receiver)]
+    ("protocol", "start"), [("grpc", grpc_receiver), ("HTTP/Protobuf", http_receiver)]
 )
 def test_the_last_spans_are_sent_at_exit(protocol, start):
     with start() as receiver:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -140,13 +141,23 @@ class Keyspace:
         return types
 
     def _convert(self, error: BaseException) -> Exception:
-        # A pipeline error starts with the whole failed command.
-        text = str(error).rpartition("of pipeline caused error: ")[2] or type(error).__name__
+        text = _server_message(error) or type(error).__name__
         message = f"Redis: {redact(text, [self._password]).rstrip('.')}"
         if isinstance(error, _PERMANENT_ERRORS) or _PERMANENT_MESSAGES.search(text):
             remedy = "use a standalone server, and check the user, password, database and ACL"
             return InvalidRequest("URL", message, remedy)
         return DestinationUnavailable(message)
+
+
+def _server_message(error: BaseException) -> str:
+    """Undo a pipeline's annotation: the whole failed command, and then the `repr` of `error.args`."""
+    _, annotation, text = str(error).rpartition("of pipeline caused error: ")
+    if annotation:
+        with suppress(ValueError, SyntaxError):
+            match ast.literal_eval(text):
+                case (str(message), *_):
+                    return message
+    return text
 
 
 def _create_pool(url: str, timeout: float) -> ConnectionPool:

@@ -291,7 +291,7 @@ def test_a_frozen_full_or_killed_server_is_retried(run, tmp_path, redis):
             await exporter.step()
             await allocate(client)
             redis.client.config_set("maxmemory", 1)
-            with pytest.raises(DestinationUnavailable, match="maxmemory"):
+            with pytest.raises(DestinationUnavailable, match=r"^Redis: [\w >]+'maxmemory'$"):
                 await exporter.step()
             redis.client.config_set("maxmemory", 0)
             await exporter.step()
