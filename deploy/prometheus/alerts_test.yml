@@ -800,6 +800,23 @@ tests:
               summary: Replica n1 is unreachable or not ready.
               runbook: docs/guides/runbook.md#raftallocreplicadown
 
+  - name: A controller in the replicas' job is no replica, but a target that never answered is
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftalloc/monitoring",instance="c1"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_kubernetes_ready{job="raftalloc/monitoring",instance="c1"}', values: 1 1 stale}
+      - {series: 'up{job="raftalloc/monitoring",instance="standby"}', values: 1 1 0+0x200}
+      - {series: 'raftalloc_kubernetes_ready{job="raftalloc/monitoring",instance="standby"}', values: 0 0 stale}
+      - {series: 'up{job="raftalloc/monitoring",instance="n1"}', values: 0+0x200}
+    alert_rule_test:
+      - alertname: RaftallocReplicaDown
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc/monitoring, instance: n1}
+            exp_annotations:
+              summary: Replica n1 is unreachable or not ready.
+              runbook: docs/guides/runbook.md#raftallocreplicadown
+
   - name: RaftallocBudgetExhausted
     interval: 1m
     input_series:

@@ -7,12 +7,13 @@ groups:
   - name: raftalloc-cluster
     rules:
       # A target is a replica if it said so in the last day. For one that has been silent for longer,
-      # the job's name decides.
+      # the job's name decides, unless it is a controller in the replicas' job.
       - record: raftalloc:replica:up
         expr: |
           up and on (job, instance) present_over_time(raftalloc_replica_info[1d])
           or up{job=~"raftalloc.*", job!~".*(proxy|controller).*"} == 0
           unless on (job) present_over_time(raftalloc_proxy_buffered_bytes[1d])
+          unless on (job, instance) present_over_time(raftalloc_kubernetes_ready[1d])
 
       # Service discovery drops the targets of deleted pods, and their `up` with them.
       - alert: RaftallocNoLeader
