@@ -38,6 +38,7 @@ POOL_NODES_MAX: Final = 10_000
 """Largest maximum size of an elastic pool."""
 POOL_PREFERENCE_MAX: Final = 100
 PRINCIPAL_LIMIT_MAX: Final = 1 << 30
+WHAT_IF_STEPS_MAX: Final = 1_000
 
 
 class Order(StrEnum):

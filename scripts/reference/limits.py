@@ -31,12 +31,12 @@ from raftalloc.server import item_counts, validation
 from raftalloc.server.convert import access as access_requests
 from raftalloc.server.convert import node_columns, placement, requests
 from raftalloc.server.convert import pools as pool_requests
-from raftalloc.server.convert import whatif as whatif_requests
 from raftalloc.server.transport import dispatch, grpc_server, multiplex
 from raftalloc.server.wiring import bootstrap
 from raftalloc.service.reads import past_states, whatif
 from raftalloc.service.watch import subscriptions
 from raftalloc.values import settings
+from raftalloc.values.settings import WHAT_IF_STEPS_MAX
 from scripts.reference.markdown import table
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Seconds per query": past_states.QUERY_SECONDS_MAX,
     },
     "What-if": {
-        "Steps": whatif_requests.STEPS_MAX,
+        "Steps": WHAT_IF_STEPS_MAX,
         "Log entries": whatif.ENTRIES_MAX,
         "Events": whatif.EVENTS_MAX,
     },

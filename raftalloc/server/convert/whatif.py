@@ -20,6 +20,7 @@ from raftalloc.server.convert import requests
 from raftalloc.server.convert.quotas import check_targets, parse_adjustments, parse_apply_quotas
 from raftalloc.server.convert.reservations import match_quota
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
+from raftalloc.values.settings import WHAT_IF_STEPS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sized
@@ -35,7 +36,6 @@ HolderRequest = TypeVar(
     allocator_pb2.ReleaseRequest,
 )
 
-STEPS_MAX: Final = 1_000
 PLACEHOLDER_AGENT: Final = "nobody"
 ADVANCE: Final = "advance_ms"
 _NO_IDEMPOTENCY: Final = types_pb2.Idempotency()
@@ -44,8 +44,8 @@ _READ_ONLY_FIELDS: Final = ("name", "allowance", "version")
 
 def check_step_count(steps: Sized) -> None:
     if not steps:
-        raise InvalidRequest("steps", "is empty", f"send 1 to {STEPS_MAX} steps")
-    validation.max_items("steps", steps, STEPS_MAX)
+        raise InvalidRequest("steps", "is empty", f"send 1 to {WHAT_IF_STEPS_MAX} steps")
+    validation.max_items("steps", steps, WHAT_IF_STEPS_MAX)
 
 
 def step_name(step: simulation_pb2.WhatIfStep) -> str:

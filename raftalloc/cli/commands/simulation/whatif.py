@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -60,6 +61,7 @@ from raftalloc.client.model.quota_edits import edit_quota_node
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.settings import WHAT_IF_STEPS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -123,6 +125,10 @@ def what_if(
         raise InvalidRequest("STEP", f"{lines[0]} has no arguments", remedy)
     if file:
         lines += _read_lines(file)
+    shown = [line.strip() for line in lines if line.partition("#")[0].strip()]
+    if len(shown) > WHAT_IF_STEPS_MAX:
+        remedy = f"use at most {WHAT_IF_STEPS_MAX}"
+        raise InvalidRequest("steps", f"has too many items ({len(shown)})", remedy)
     at_index, at_time_ms = moment.resolve(connection)
     pools = _read_pools(connection, lines, at_index, at_time_ms)
     definitions = _read_quotas(connection, lines, at_index, at_time_ms)
@@ -137,7 +143,6 @@ def what_if(
         return await client.simulation.what_if(request, timeout=timeout)
 
     response = connection.call(call)
-    shown = [line.strip() for line in lines if line.partition("#")[0].strip()]
     connection.show(response, lambda: _print_simulation(shown, response))
 
 
@@ -336,9 +341,15 @@ def parse_steps(
     return steps
 
 
+@cache
+def _step_program() -> Any:
+    """Build the parser once, since that takes far longer than parsing a step."""
+    return build_program(_app)
+
+
 def _parse_step(number: int, words: list[str]) -> Step:
     try:
-        step = build_program(_app).main(words, prog_name="step", standalone_mode=False)
+        step = _step_program().main(words, prog_name="step", standalone_mode=False)
     except InvalidRequest as error:
         field = f"step {number} ({words[0]}): {option_for_field(error.field, _steps[words[0]])}"
         raise InvalidRequest(field, error.problem, error.remedy) from error

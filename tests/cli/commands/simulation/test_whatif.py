@@ -131,6 +131,20 @@ def test_invalid_step_error_has_its_number(line: str, problem: str, capsys):
     assert rejected.value.remedy
 
 
+def test_options_do_not_leak_between_steps():
+    plain = ["submit cpu=1 --agent a", "register n1 cpu=1", "reserve w cpu=1 --standing"]
+    options = ["--wait 1m -p high", "--gpu T4 -a zone=a", "--priority critical"]
+    first = whatif.parse_steps(plain, now_ms=NOW_MS)
+    lines = [*map(" ".join, zip(plain, options, strict=True)), *plain]
+    assert whatif.parse_steps(lines, now_ms=NOW_MS)[3:] == first
+
+
+def test_the_parser_is_not_built_for_each_step(monkeypatch):
+    whatif.parse_steps(["advance 1s"], now_ms=0)
+    monkeypatch.delattr(whatif, "build_program")
+    assert len(whatif.parse_steps(["advance 1s"] * 3, now_ms=0)) == 3
+
+
 def response() -> simulation_pb2.WhatIfResponse:
     grant = allocator_pb2.Granted(allocations=[types_pb2.Allocation(id=9, node_id="n2")])
     pending = allocator_pb2.Queued(
@@ -182,6 +196,17 @@ def test_steps_can_be_arguments_with_json_output(fake_cluster, raftalloc):
     assert result.exit_code == Exit.OK, result.output
     assert json.loads(result.stdout)["index"] == 42
     assert len(fake_cluster.only_request("WhatIf").steps) == 2
+
+
+def test_steps_are_counted_before_they_are_parsed(fake_cluster, raftalloc, tmp_path):
+    path = tmp_path / "steps.txt"
+    path.write_text("pool --frob\n  # a comment\n\n" * 1001)
+    result = raftalloc("what-if", "--file", str(path))
+    assert result.exit_code == Exit.USAGE
+    assert "too many items (1001)" in result.stderr
+    assert fake_cluster.calls == []
+    path.write_text("frob\n  # a comment\n\n" * 1000)
+    assert "No such command" in raftalloc("what-if", "--file", str(path)).stderr
 
 
 def test_missing_file_is_a_usage_error(fake_cluster, raftalloc):
