@@ -279,8 +279,8 @@ def test_invalid_utf8_is_reported_with_its_line(tmp_path):
 
 def test_oversized_file_is_rejected(tmp_path):
     path = tmp_path / "cluster.toml"
-    path.write_bytes(b"#" * (2 << 20))
-    with pytest.raises(ConfigError, match="is larger than 1048576 bytes"):
+    path.write_bytes(b"#" * (17 << 20))
+    with pytest.raises(ConfigError, match="is larger than 16777216 bytes"):
         load_config(path, {})
 
 

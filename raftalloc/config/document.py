@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from raftalloc.config.syntax import DEPTH_MAX, KEY_LENGTH_MAX, KeyPath, error_at_line
+from raftalloc.config.syntax import DEPTH_MAX, KEY_LENGTH_MAX, LOOK_ALIKES, KeyPath, error_at_line
 from raftalloc.config.toml_reader import find_toml_line, parse_toml
 from raftalloc.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-FILE_BYTES_MAX: Final = 1 << 20
+FILE_BYTES_MAX: Final = 16 << 20
 _INTEGER_BITS_MAX: Final = 128
 _YAML_SUFFIXES: Final = (".yaml", ".yml", ".json")
 _FIRST_STATEMENT: Final = re.compile(r"^[ \t]*+([^#\s].*)", re.MULTILINE)
@@ -48,7 +48,7 @@ class Document:
             document = cls(file, text, *parse_yaml(file, text))
         else:
             document = cls(file, text, parse_toml(file, text))
-        document._check((), document.values)
+        document._check((), document.values, [each for each in LOOK_ALIKES if each in text])
         return document
 
     def error(self, path: KeyPath, problem: str, remedy: str) -> ConfigError:
@@ -69,7 +69,7 @@ class Document:
             return self.lines.get(path, 1)
         return find_toml_line(self.text, path) if path else 1
 
-    def _check(self, path: KeyPath, value: object) -> None:
+    def _check(self, path: KeyPath, value: object, pasted: list[str]) -> None:
         """Reject oversized keys and values, and keys that only look like the name that was meant."""
         if len(path) > DEPTH_MAX:
             raise self.error(path, "is nested too deeply", f"use at most {DEPTH_MAX} levels")
@@ -77,15 +77,18 @@ class Document:
             raise self.error(path, "is too long", f"use at most {KEY_LENGTH_MAX} characters")
         if isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
             raise self.error(path, "is out of range", "use a smaller number")
-        if (
-            path
-            and not path[-1].isascii()
-            and any(c in path[-1] for c in "\u00a0\u200b\u2060\ufeff“”")
-        ):
+        if path and pasted and any(each in path[-1] for each in pasted):
             raise self.error(path, "is not a valid key", "use plain characters")
         if isinstance(value, dict | list):
             for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-                self._check((*path, str(key)), inner)
+                self._check((*path, str(key)), inner, pasted)
+
+
+def count_values(value: object) -> int:
+    """Return the number of scalars, lists and tables, as `VALUES_MAX` counts them."""
+    if isinstance(value, dict):
+        return 1 + sum(map(count_values, value.values()))
+    return 1 + sum(map(count_values, value)) if isinstance(value, list) else 1
 
 
 def flatten(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -118,9 +121,10 @@ def _read_text(path: Path) -> str:
         reason = error.strerror or error
         raise ConfigError(f"{path}: cannot be read: {reason}; check the path") from error
     if len(data) > FILE_BYTES_MAX:
-        raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes; check the path")
+        remedy = "check the path, or split the file and use `include`"
+        raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes; {remedy}")
     try:
-        return re.sub(r"\r\n?", "\n", data.decode("utf-8-sig"))
+        return data.decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ConfigError(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 FILES_MAX: Final = 16
-"""Maximum number of files in one configuration. This also ends an include cycle."""
+"""Maximum number of files in one configuration. This also ends a cycle through links or `..`."""
 _INCLUDE: Final = "include"
 _OVERRIDES: Final = "overrides"
 _CONVENTIONAL_FILES: Final = ("resource_limits.yaml", "allocation_policies.yaml")
@@ -149,20 +149,23 @@ class Section:
             raise self.error(setting, error.problem, error.remedy) from error
 
 
-def _read_with_includes(path: Path, documents: list[Document], depth: int = 1) -> Document:
+def _read_with_includes(
+    path: Path, documents: list[Document], parents: tuple[Path, ...] = ()
+) -> Document:
     """Append the documents in order of precedence: a later name in a list overrides an earlier one."""
     document = Document.read(path)
+    chain = (*parents, path)
 
     def read_listed(key: str, *, is_optional: bool) -> None:
         names = document.values.get(key) or []
         for name in reversed(names if isinstance(names, list) else [names]):
             if not isinstance(name, str) or not name.isprintable():
                 raise document.error((key,), f"{name!r:.60} is not a path", "list file names")
-            if max(len(documents), depth) >= FILES_MAX:
+            if max(len(documents), len(chain)) >= FILES_MAX or path.parent / name in chain:
                 problem = f"leads to more than {FILES_MAX} files"
                 raise document.error((key,), problem, "check for a file that includes itself")
             if not is_optional or os.path.exists(path.parent / name):
-                _read_with_includes(path.parent / name, documents, depth + 1)
+                _read_with_includes(path.parent / name, documents, chain)
 
     read_listed(_OVERRIDES, is_optional=True)
     documents.append(document)

@@ -11,6 +11,7 @@ import tomllib
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config.syntax import VALUES_MAX, KeyPath, error_at_line, too_deep, too_many_values
+from raftalloc.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,6 +25,9 @@ _STRING_OR_COMMENT: Final = re.compile(
     r"|#.*"
 )
 _LONG_DOTTED_KEY: Final = re.compile(r"(?:\.[ \t]*+[\w-]++[ \t]*+){32}")
+_LONG_NUMBER: Final = re.compile(r"(?<![0-9A-Fa-f_])[0-9A-Fa-f_]{10000}")
+_TABLE_MARKS_MAX: Final = 200_000
+"""Each bracket, brace or dot can start a table, for which tomllib needs about 1 KiB."""
 _BOUNDARY: Final = re.compile(r"[\[\]{}\n]")
 
 
@@ -32,9 +36,13 @@ def parse_toml(file: str, text: str) -> dict[str, Any]:
     outline = _outline(text)
     if _LONG_DOTTED_KEY.search(outline):  # tomllib needs quadratic time and memory for these.
         raise too_deep(file)
-    # Each value has one or two of these marks.
-    if sum(map(outline.count, "=,.[")) > 2 * VALUES_MAX:
-        raise too_many_values(file)
+    if match := _LONG_NUMBER.search(outline):  # It needs over 100 bytes for each digit.
+        line = text.count("\n", 0, match.start()) + 1
+        raise error_at_line(file, text, line, "has a number that is too long", "use a smaller one")
+    if sum(map(outline.count, "=,")) > VALUES_MAX:
+        raise too_many_values(file, VALUES_MAX)
+    if sum(map(outline.count, "[{.")) > _TABLE_MARKS_MAX:
+        raise ConfigError(f"{file}: has too many tables and arrays; split the file")
     try:
         return tomllib.loads(text)
     except RecursionError:

@@ -15,6 +15,7 @@ import yaml
 
 from raftalloc.config.syntax import (
     DEPTH_MAX,
+    SMALL_VALUES_MAX,
     VALUES_MAX,
     KeyPath,
     error_at_line,
@@ -31,22 +32,29 @@ _CONSTANTS: Final = {"true": True, "false": False, "null": None, "~": None, "": 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?")
 _NO_BREAK_SEPARATOR: Final = re.compile(r"^ *+(?:[\w.-]++: *+)?\xa0", re.MULTILINE)
 _MERGE_KEY: Final = "<<"
+_ESCAPED_PAIR: Final = re.compile(
+    r"\\\\|\\u([dD][89abAB][0-9a-fA-F]{2})\\u([dD][c-fC-F][0-9a-fA-F]{2})"
+)
+"""An escaped backslash, or the two halves as which JSON escapes an emoji."""
 _LARGE_LENGTH: Final = 64 << 10
+_PYTHON_LENGTH_MAX: Final = 1 << 20
+"""PyYAML's own scanner would need minutes to explain an error in a longer text."""
 
 
 def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]]:
     """Return the top-level mapping and the line of each key. Raises ConfigError."""
-    builder = _Builder(file, text)
     if match := _NO_BREAK_SEPARATOR.search(text):  # PyYAML would blame a later line.
         line = text.count("\n", 0, match.start()) + 1
         raise error_at_line(file, text, line, "has a no-break space", "use a plain space")
     if text.lstrip().startswith("{"):
         text = text.replace("\t", " ")  # JSON may be indented with tabs; YAML may not.
-    loader = check_yaml_size(file, text)
+        text = _ESCAPED_PAIR.sub(_join_escapes, text)
+    builder = _Builder(file, text)
+    loader = _check_size(file, text)
     try:
         root = yaml.compose(text, loader)
     except yaml.reader.ReaderError as error:
-        line = text.count("\n", 0, error.position) + 1
+        line = text.count("\n", 0, text.find(chr(error.character))) + 1
         raise error_at_line(file, text, line, error.reason, "save it as UTF-8 text") from error
     except yaml.MarkedYAMLError as error:
         in_token = isinstance(error, yaml.scanner.ScannerError)
@@ -62,7 +70,25 @@ def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]
     return values or {}, builder.lines
 
 
-def check_yaml_size(file: str, text: str | bytes) -> Any:
+def _join_escapes(match: re.Match[str]) -> str:
+    """Write two escaped halves as one escape, since libyaml refuses halves."""
+    if not match[1]:
+        return match[0]
+    character = bytes.fromhex(match[1] + match[2]).decode("utf-16-be")
+    return f"\\U{ord(character):08X}"
+
+
+def _check_size(file: str, text: str) -> Any:
+    """Do as `check_yaml_size`, with a limit that grows with the text."""
+    limit = min(VALUES_MAX, max(SMALL_VALUES_MAX, len(text)))
+    if len(text) <= _PYTHON_LENGTH_MAX or not yaml.__with_libyaml__:
+        return check_yaml_size(file, text, limit)
+    with suppress(yaml.YAMLError):
+        _count_values(file, yaml.parse(text, yaml.CBaseLoader), limit)
+    return yaml.CBaseLoader
+
+
+def check_yaml_size(file: str, text: str | bytes, limit: int = SMALL_VALUES_MAX) -> Any:
     """Raise ConfigError for too many values or levels, without building them. Ignores syntax errors.
 
     Returns the loader that has read the text. libyaml is over ten times faster, but PyYAML's own scanner
@@ -70,10 +96,10 @@ def check_yaml_size(file: str, text: str | bytes) -> Any:
     """
     if len(text) > _LARGE_LENGTH and yaml.__with_libyaml__:
         with suppress(yaml.YAMLError):
-            _count_values(file, yaml.parse(text, yaml.CBaseLoader))
+            _count_values(file, yaml.parse(text, yaml.CBaseLoader), limit)
             return yaml.CBaseLoader
     with suppress(yaml.YAMLError):
-        _count_values(file, yaml.parse(text, yaml.BaseLoader))
+        _count_values(file, yaml.parse(text, yaml.BaseLoader), limit)
     return yaml.BaseLoader
 
 
@@ -87,7 +113,7 @@ class _Collection:
     children: int = 0
 
 
-def _count_values(file: str, events: Iterable[yaml.Event]) -> None:
+def _count_values(file: str, events: Iterable[yaml.Event], limit: int) -> None:
     count = 0
     anchor_sizes: dict[str | None, int] = {}
     stack = [_Collection(None, False, 0)]
@@ -108,8 +134,8 @@ def _count_values(file: str, events: Iterable[yaml.Event]) -> None:
                 count += 1
             elif not (parent.is_mapping and parent.children % 2):  # Keys are not values.
                 count += 1
-            if count > VALUES_MAX:
-                raise too_many_values(file)
+            if count > limit:
+                raise too_many_values(file, limit)
             if len(stack) > DEPTH_MAX + 2:
                 raise too_deep(file)
 
@@ -138,6 +164,7 @@ class _Builder:
 
     def _build_mapping(self, node: yaml.Node, path: KeyPath, depth: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
+        merges: dict[str, Any] = {}  # Apart from `values`, where a quoted "<<" is an ordinary key.
         for key_node, value_node in node.value:
             if not isinstance(key_node.value, str):
                 raise self.error(key_node, "the key is not a name", "write `key: value`")
@@ -145,12 +172,14 @@ class _Builder:
             if self._lacks_colon(key_node, value_node):
                 remedy = 'put a space after each colon, and quote numbers with a comma, as in "0,5"'
                 raise self.error(key_node, f"{key!r:.60} is read as a key without a value", remedy)
-            if key in values:
+            is_merge = key == _MERGE_KEY and not key_node.style
+            target = merges if is_merge else values
+            if key in target:
                 raise self.error(key_node, f"{key!r:.60} is set twice", "set each key once")
             self.lines[*path, key] = key_node.start_mark.line + 1
-            inner_path = path if key == _MERGE_KEY else (*path, key)
-            values[key] = self.build(value_node, inner_path, depth + 1)
-        merged = values.pop(_MERGE_KEY, [])
+            inner_path = path if is_merge else (*path, key)
+            target[key] = self.build(value_node, inner_path, depth + 1)
+        merged = merges.get(_MERGE_KEY, [])
         inherited: dict[str, Any] = {}
         for defaults in reversed(merged) if isinstance(merged, list) else [merged]:
             if not isinstance(defaults, dict):

@@ -143,6 +143,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Files, with included ones": source.FILES_MAX,
         "Levels of nesting": syntax.DEPTH_MAX,
         "Values in a file, counting each use of a YAML alias": syntax.VALUES_MAX,
+        "Values from YAML aliases, unless the file has more characters": syntax.SMALL_VALUES_MAX,
         "Characters in a key": syntax.KEY_LENGTH_MAX,
         "Nodes and providers of a new cluster": bootstrap.NODES_MAX,
     },

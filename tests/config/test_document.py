@@ -2,10 +2,13 @@ from __future__ import annotations
 
 import gzip
 import json
+from functools import partial
 
 import pytest
 
-from raftalloc.config.document import Document
+from raftalloc.config.document import FILE_BYTES_MAX, Document, count_values
+from raftalloc.config.syntax import VALUES_MAX
+from raftalloc.config.writer import to_toml, to_yaml
 from raftalloc.config.yaml_reader import parse_yaml
 from raftalloc.errors import ConfigError
 
@@ -21,6 +24,7 @@ ENCODINGS = {
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
 }
 ALIASES = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(9))
+LONG_COMMENT = f"# {'é' * (1 << 20)}\n"
 INVALID = {
     "space.toml": ("a = 1\nb =\u00a02\n", r":2: .*U\+00A0 NO-BREAK SPACE"),
     "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
@@ -36,7 +40,7 @@ INVALID = {
     "tag.yaml": ("a: !env HOME\n", "not supported"),
     "list.yaml": ("- a\n", "not a mapping"),
     "two.yaml": ("a: 1\n---\nb: 1\n", ":2: expected a single document"),
-    "aliases.yaml": (ALIASES, "too many values"),
+    "aliases.yaml": (ALIASES, "too many values; use at most 100000"),
     "cycle.yaml": ("a: &a {<<: *a}\n", "nested too deeply"),
     "deep.yaml": ("a:\n" + "- " * 5_000, "nested too deeply"),
     "deep.toml": ("a = " + "[" * 5_000, "nested too deeply"),
@@ -44,12 +48,16 @@ INVALID = {
     "escaped.toml": ('"\\"".' + "a." * 20_000 + "a = 1", "nested too deeply"),
     "indented.toml": (" " * 100 + "[" + "'a' . " * 20_000 + "a]", "nested too deeply"),
     "values.toml": ("a = [" + "1," * 500_000 + "]", "too many values"),
-    "values.yaml": ("a: [" + "1," * 500_000 + "]", "too many values"),
+    "values.yaml": (f"a: &a [{'1,' * 999}]\nb: [{'*a,' * 501}]\n{LONG_COMMENT}", "at most 500000"),
+    "tables.toml": ("[a.b]\n" * 100_001, "too many tables"),
+    "digits.toml": ("a = 1\nb = 0." + "1" * 20_000, ":2: has a number that is too long"),
+    "huge.yaml": (f"{LONG_COMMENT}a: 1\nb: c: d\n", ":3: mapping values are not allowed"),
+    "control.yaml": (f"{LONG_COMMENT}a: \x01\n\n\n", ":2: control characters are not allowed"),
+    "merges.yaml": ("a: {<<: {}, <<: {}}\n", "'<<' is set twice"),
     "deep.json": ('{"a":' * 200_000, "nested too deeply"),
     "hex.toml": ("a = 0x" + "f" * 5_000, ":1: a: is out of range"),
     "long-key.toml": ("a = 1\n" + "k" * 2_000 + " = 1", ":2: k+: is too long"),
     "large.yaml": ("# é\n" * 20_000 + "a: {b:1}\n", ":20001: 'b:1' is read as a key without"),
-    "large.toml": (b"#" * (2 << 20), "larger than"),
     "packed.gz": (gzip.compress(b"a = 1"), "save it as UTF-8, uncompressed"),
     "utf-16.toml": ("a = 1".encode("utf-16"), ":1: is not UTF-8 text; save it as UTF-8"),
     "cp1252.toml": ("a = 1\n# café".encode("cp1252"), ":2: is not UTF-8 text; save it as UTF-8"),
@@ -116,7 +124,52 @@ def test_flow_mappings_may_have_empty_values(tmp_path):
     assert document.values["a"] == {"b": None, "c": "", "d": "", "f": {}}
 
 
-@pytest.mark.parametrize("padding", [0, 100_000])
+@pytest.mark.parametrize("padding", [0, 100_000, 1 << 20])
 def test_json_with_escaped_emoji_is_read_as_written(padding):
-    values = {"team\U0001f680": {"note": "lift-off \U0001f680"}}
+    values = {"team\U0001f680": {"note": "lift-off \\\U0001f680", "text": "\\ud83d\\ude80"}}
     assert parse_yaml("f.json", json.dumps(values) + " " * padding)[0] == values
+
+
+def test_an_endless_file_is_refused():
+    with pytest.raises(ConfigError, match="is larger than"):
+        Document.read("/dev/zero")
+
+
+def test_only_an_unquoted_key_merges(tmp_path):
+    document = read(tmp_path / "f.yaml", "a: &a {x: 1}\nb: {'<<': y, <<: *a}\nc: {\"<<\": *a}")
+    assert document.values == {"a": {"x": 1}, "b": {"x": 1, "<<": "y"}, "c": {"<<": {"x": 1}}}
+
+
+WRITERS = {"f.yaml": to_yaml, "f.toml": to_toml, "f.json": partial(json.dumps, indent=2)}
+MISLEADING = (
+    "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
+    "\u00a0\u200b\u2028\u2060\ufeff\U000e0041“”"
+)
+READABLE = ("München", "東京", "שלום", "می\u200cشود", "क्\u200dष")
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_odd_names_are_written_safely_and_read_back(tmp_path, name):
+    names = ["<<", *READABLE, *(f"{each}a\\{each}'b" for each in MISLEADING), "é \u202e" * 60]
+    values = {"nodes": {each: {"attributes": {each: each}, "gpu_model": [each]} for each in names}}
+    text = WRITERS[name](values)
+    assert not set(text) & set(MISLEADING)
+    assert name == "f.json" or all(each in text for each in READABLE)
+    assert read(tmp_path / name, text).values == values
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_an_export_of_10000_nodes_is_within_the_limits(name):
+    attributes = {f"example.com/label-{number}": "v" * 20 for number in range(20)}
+    node = {"cpu": 64, "memory": 512, "gpu": 8, "gpu_model": "H100", "attributes": attributes}
+    values = {"nodes": {"node-00001": node}}
+    assert 10_000 * len(WRITERS[name](values)) <= FILE_BYTES_MAX
+    assert 10_000 * count_values(values) <= VALUES_MAX
+
+
+def test_a_large_file_may_have_more_values(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftalloc.config.yaml_reader.SMALL_VALUES_MAX", 100)
+    text = f"a: &a [{'1,' * 20}]\nb: [{'*a,' * 20}]\n"
+    with pytest.raises(ConfigError, match="too many values"):
+        read(tmp_path / "f.yaml", text)
+    assert count_values(read(tmp_path / "f.yaml", text + LONG_COMMENT).values) == 443

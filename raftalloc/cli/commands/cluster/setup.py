@@ -20,7 +20,8 @@ from raftalloc.cli.commands.quota.main import apply_quota_file, diff_quota_file
 from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.client.stubs.quotas import fetch_defaults
 from raftalloc.config import Config, load_config
-from raftalloc.config.document import FILE_BYTES_MAX
+from raftalloc.config.document import FILE_BYTES_MAX, count_values
+from raftalloc.config.syntax import VALUES_MAX
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -105,12 +106,13 @@ def export_config(
 
     values = connection.call(lambda client: export_setup(client, warn))
     if connection.as_json:
-        output.show_json(values)
-        return
-    text = to_toml(values) if syntax is Format.TOML else to_yaml(values)
+        text = json.dumps(values, indent=2) + "\n"
+    else:
+        text = to_toml(values) if syntax is Format.TOML else to_yaml(values)
     print(text, end="")
-    if len(text.encode()) > FILE_BYTES_MAX:
-        warn(f"a file can have {FILE_BYTES_MAX} bytes; split this one and use `include`")
+    if len(text.encode()) > FILE_BYTES_MAX or count_values(values) > VALUES_MAX:
+        limits = f"{FILE_BYTES_MAX} bytes and {VALUES_MAX} values"
+        warn(f"a file can have {limits}; split this one and use `include`")
 
 
 @local_command
