@@ -34,9 +34,9 @@ class RecordedLog(MemoryLog):
         self.now = seconds
         return self._apply(seconds, *(commands or [Tick()])).outcomes
 
-    def analyze(self, module, request, *inputs, view=EVERYTHING, scope=CLUSTER_WIDE):
+    def analyze(self, module, request, *inputs, view=EVERYTHING, scope=CLUSTER_WIDE, **options):
         reader = Reader(self.fold, EPOCH_MS + round(self.now * 1000), scope)
-        return module.analyze(reader, view, request, *inputs)
+        return module.analyze(reader, view, request, *inputs, **options)
 
     def _apply(self, seconds, *commands):
         applied = self.submit_at(seconds + (EPOCH_MS - START_MS) / 1000, *commands)

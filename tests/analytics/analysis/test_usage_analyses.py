@@ -1,6 +1,7 @@
 """Trends, efficiency, forecasts and costs of short logs whose results can be worked out by hand."""
 
 from dataclasses import astuple
+from functools import partial
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.throttling import throttle
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.costs import parse_price_list
+from raftalloc.values.zones import list_days
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, EVERYTHING, HOUR, RecordedLog
 from tests.core.support.commands import allocate, node, quota, reserve
 
@@ -114,7 +116,8 @@ def test_idle_gpus_are_stranded_unless_the_request_waits_for_quota(limit, strand
 
 def price(log, by, rates, tokens, view=EVERYTHING):
     prices = parse_price_list(build_price_list(rates, {"llm": tokens}, "USD"))
-    return log.analyze(cost, pb.CostRequest(by=by), prices, view=view)
+    days = partial(list_days, "UTC")
+    return log.analyze(cost, pb.CostRequest(by=by), prices, view=view, list_days=days)
 
 
 RATES = {"cpu": 0.5, "gpu": {"": 1, "big": 3}, "network": 0}

@@ -54,6 +54,13 @@ def test_second_drain_gives_its_deadline_to_the_migrations(between):
     assert [each for each, _ in ends(harness)] == [original]
 
 
+def test_second_drain_without_a_deadline_resumes_the_migrations():
+    harness, _, _ = draining()
+    harness.submit(Uncordon("n0"), Drain("n0", moves=True))
+    harness.advance(DAY)
+    assert ends(harness) == []
+
+
 def test_uncordon_leaves_the_migration_of_an_operator_alone():
     harness = Harness(node("n0", cpu=4))
     original = harness.submit(allocate(cpu=2)).subject
