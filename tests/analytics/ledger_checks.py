@@ -14,10 +14,14 @@ from raftalloc.core.model.events import (
     LeaderTook,
 )
 from raftalloc.core.state.root import State
+from raftalloc.values.groupings import DAY
 from tests.analytics.reference_ledger import Ledger, open_ledger
 from tests.analytics.rollups.support import replay_ledger
 
 PRICES = {("cpu", ""): 3 * 10**12, ("memory", ""): 10**12, ("gpu", ""): 7 * 10**12}
+
+LEDGER_GROUPINGS = [by for by in GROUPINGS if by != DAY]
+"""The reference ledger has no calendar. Days are checked in `test_two_groupings`."""
 
 
 def totals_from_states(log, from_ms: int, until_ms: int) -> Counter:
@@ -75,7 +79,7 @@ def without_leader_changes(log):
 
 def assert_balanced(log, from_ms: int, until_ms: int) -> None:
     expected = totals_from_states(log, from_ms, until_ms)
-    for by in GROUPINGS:
+    for by in LEDGER_GROUPINGS:
         ledger = build_ledger(without_leader_changes(log), by, from_ms, until_ms)
         assert ledger.discrepancies() == {}
         found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
@@ -87,7 +91,7 @@ def assert_balanced(log, from_ms: int, until_ms: int) -> None:
 
 def assert_reports_match(log, reader: Reader, spans) -> None:
     for number, (from_ms, until_ms) in enumerate(spans):
-        for by in GROUPINGS:
+        for by in LEDGER_GROUPINGS:
             mode = SUM if by in (KIND, NODE) else (MAX, SUM, MAX_GPU)[number % 3]
             rates, level = Rates(PRICES, mode), 1 + number % 2
             expected = replay_ledger(log, by, from_ms, until_ms, level=level, rates=rates)
