@@ -84,7 +84,7 @@ def _is_being_computed(estimate: types_pb2.StartEstimate) -> bool:
 
 
 async def explain_pending(client: Client, arguments: Arguments) -> dict[int, object]:
-    """Return the blockers and remedies for a page of `list_pending`, by request ID.
+    """Return the blockers for a page of `list_pending`, by request ID.
 
     This is a separate query, so that the queue appears at once and stays current.
     """
@@ -95,7 +95,10 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
     reasons: dict[int, object] = {}
     for row in page.rows:
         request = allocator_pb2.ExplainRequest(
-            request_id=row.request.request_id, at_index=at_index, without_estimate=True
+            request_id=row.request.request_id,
+            at_index=at_index,
+            without_estimate=True,
+            without_changes=True,
         )
         try:
             explanation = await client.allocator.explain(request, timeout=timeout)

@@ -22,6 +22,7 @@ from tools.bench.busy import busy
 from tools.bench.consensus import floor
 from tools.bench.core import kernel, scale
 from tools.bench.figures import Figures
+from tools.bench.large import large
 from tools.bench.observability import analytics, audit, history, telemetry, ui
 from tools.bench.peers.peer import PeerFailed
 from tools.bench.profiling import machine
@@ -91,6 +92,7 @@ BENCHES: Final[dict[str, Bench]] = {
         proxy,
         security,
         ui,
+        large,
         analytics,
         stalls,
         kubernetes,
@@ -203,6 +205,7 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         choices=(
             *agents.CASES,
             *busy.CASES,
+            *large.CASES,
             *recording.CASES,
             *semaphore.CASES,
             *quality.CASES,

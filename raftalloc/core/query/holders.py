@@ -200,9 +200,17 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     """Return whether a kind or a count has holders, and each has a pending request for more of it."""
     work.spend(scan_cost(state))
     rows, _ = _holdings(state, shortage, view=None)
+    holders = np.flatnonzero(np.bincount(state.allocations.table.columns["agent"][rows]))
+    if not 0 < len(holders) <= len(state.queue.requests):
+        return False
+    # Usually some holder has no pending request at all, which is much quicker to see.
+    pending = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
+    work.spend(min(len(state.queue.requests), PENDING_CHECKED_MAX) // 10)
+    agents = dict.fromkeys([each.queued.agent_id for each in pending])
+    if not all(state.strings.text(each) in agents for each in holders.tolist()):
+        return False
     waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
-    holders = state.allocations.table.columns["agent"][rows]
-    return bool(len(holders) and np.isin(holders, waiting).all())
+    return bool(np.isin(holders, waiting).all())
 
 
 def is_ordinary_wait(state: State, shortage: Shortage) -> bool:

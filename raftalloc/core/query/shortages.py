@@ -76,6 +76,7 @@ class Survey:
         """Survey the queue. The longest bucket and that in `first_slot` are examined however many there are."""
         self._state = state
         self._view = view
+        self._node_supplies: dict[tuple[Demand, int, int], list[tuple[Shortage, bool]]] = {}
         self.by_slot = count_waiters(state, state.queue.columns.fields().slot, self._visible())
         self.is_partial = len(self.by_slot) > BUCKETS_MAX
         self.shortages: dict[Shortage, Contention] = {}
@@ -128,7 +129,7 @@ class Survey:
     def _find_lacking(self, queued: Queued) -> list[Shortage]:
         state = self._state
         rules = dict(_exceeded_rules(state, queued))
-        supplies = (each for each, is_short in _supplies(state, queued) if is_short)
+        supplies = (each for each, is_short in self._supplies(queued) if is_short)
         lacking = dict.fromkeys((*rules, *supplies))
         for each in lacking:
             if each not in self.shortages and self._sees(each):
@@ -136,7 +137,17 @@ class Survey:
         return [each for each in lacking if each in self.shortages]
 
     def _find_contested(self, queued: Queued) -> list[Shortage]:
-        return [each for each in dict(_supplies(self._state, queued)) if each in self.shortages]
+        return [each for each in dict(self._supplies(queued)) if each in self.shortages]
+
+    def _supplies(self, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
+        """Yield each requested kind with its possible suppliers, and whether they have too little."""
+        for option, demand, members in _demands(self._state, queued):
+            yield from _providers(self._state, demand, members)
+            if demand.node_parts:
+                key = demand, members, option.terms.gpu_memory_mib
+                if (found := self._node_supplies.get(key)) is None:  # Teams ask for the same sizes.
+                    found = self._node_supplies[key] = list(_nodes(self._state, *key))
+                yield from found
 
     def _sees(self, shortage: Shortage) -> bool:
         if self._view is None:
@@ -208,14 +219,6 @@ def _demands(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand, int
             rest = tuple(part for part in demand.provider_parts if part[0] not in reserved)
             demand = replace(demand, node_parts=(), provider_parts=rest)
         yield option, demand, members
-
-
-def _supplies(state: State, queued: Queued) -> Iterator[tuple[Shortage, bool]]:
-    """Yield each requested kind with its possible suppliers, and whether they have too little."""
-    for option, demand, members in _demands(state, queued):
-        yield from _providers(state, demand, members)
-        if demand.node_parts:
-            yield from _nodes(state, demand, members, option.terms.gpu_memory_mib)
 
 
 def _providers(state: State, demand: Demand, members: int) -> Iterator[tuple[Shortage, bool]]:

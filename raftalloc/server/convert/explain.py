@@ -97,7 +97,8 @@ def for_request(
     if 0 < result.starting < result.members:
         fewer = records.Change(records.FEWER, "", "", result.members - result.starting)
         return build_response(state, result, records.BlockerSets((), (fewer,)), index)
-    return _respond(state, as_queued(state, command, principal), result, index)
+    queued = as_queued(state, command, principal)
+    return _respond(state, queued, result, _analyze(state, queued), index)
 
 
 def as_queued(state: State, command: Allocate, principal: str) -> Queued:
@@ -106,20 +107,34 @@ def as_queued(state: State, command: Allocate, principal: str) -> Queued:
 
 
 def for_pending(
-    state: State, request_id: int, index: int, view: TenantView | None = None
+    state: State,
+    request_id: int,
+    index: int,
+    view: TenantView | None = None,
+    *,
+    without_changes: bool = False,
 ) -> allocator_pb2.ExplainResponse | None:
     """Explain why a request is pending, or return None if it is not."""
     result = explain.explain_pending(state, request_id, view)
     if result is None:
         return None
-    return _respond(state, state.queue.requests[request_id].queued, result, index)
+    queued = state.queue.requests[request_id].queued
+    if without_changes:
+        analysis = records.BlockerSets(find_blocker_sets(state, queued).sets, ())
+    else:
+        analysis = _analyze(state, queued)
+    return _respond(state, queued, result, analysis, index)
 
 
 def _respond(
-    state: State, queued: Queued, result: records.Explanation, index: int
+    state: State,
+    queued: Queued,
+    result: records.Explanation,
+    analysis: records.BlockerSets,
+    index: int,
 ) -> allocator_pb2.ExplainResponse:
     """Build the response, and name the request's providers: the rest of the fleet may have plenty."""
-    response = build_response(state, result, _analyze(state, queued), index)
+    response = build_response(state, result, analysis, index)
     for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
         if blocker.code == explain.NO_PROVIDER and not blocker.alternative:
             rows = fleet_shortage(state, queued, blocker.kind).supplier_rows

@@ -16,7 +16,6 @@ import os
 import resource
 import signal
 import sys
-from time import process_time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -28,12 +27,14 @@ from raftalloc.runtime.system import SystemDisk, read_frame, write_frame
 from raftalloc.server.convert.explain import explain_decision
 from raftalloc.server.convert.placement import DefaultPolicy, parse_default_policy
 from raftalloc.server.rpc import Call
+from raftalloc.server.worker.child_copy import cpu_seconds, run_in_child
 from raftalloc.server.worker.read_only import ReadOnlyDispatcher
 from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.reads.forecast import forecast
 from raftalloc.service.reads.past_states import REPLY_OK
 from raftalloc.service.reads.rewind import MissingBlocks, SnapshotDirectory, StateCursor
 from raftalloc.service.reads.start_ranges import predict_ranges
+from raftalloc.service.reads.whatif import CopyRunner, run_on_copy
 from raftalloc.storage.key_pipe import receive_keyring
 from raftalloc.storage.snapshots import SnapshotStore
 
@@ -50,7 +51,14 @@ NICENESS: Final = 10
 class QueryWorker:
     """Handles the replica's requests one at a time, starting from the empty state."""
 
-    def __init__(self, snapshots: SnapshotDirectory, *, default_policy: DefaultPolicy) -> None:
+    def __init__(
+        self,
+        snapshots: SnapshotDirectory,
+        *,
+        default_policy: DefaultPolicy,
+        run: CopyRunner = run_on_copy,
+    ) -> None:
+        self._run = run
         self._replayer = StateCursor(snapshots)
         self._received: list[bytes] = []
         self._reads = ReadOnlyDispatcher(default_policy=default_policy)
@@ -88,20 +96,24 @@ class QueryWorker:
                 )
             case "decision":
                 block, sequence, *caller = arguments
-                state = self._replayer.fork()
-                return explain_decision(
-                    state, block, sequence, _build_call(state, *caller).view(state)
+                return self._run(
+                    self._replayer.state,
+                    lambda copy: explain_decision(
+                        copy, block, sequence, _build_call(copy, *caller).view(copy)
+                    ),
                 )
             case "forecast":
-                return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
+                targets, request, now_ms = arguments
+                found = forecast(self._replayer.state, targets, request, now_ms, self._run)
+                return msgpack.packb(found.pack())
             case "ranges":
                 packed, targets, request, now_ms = arguments
-                started = process_time()
+                started = cpu_seconds()
                 recent = RecentWork.unpack(packed)
                 ranges = predict_ranges(
-                    self._replayer.state, recent, targets, request, now_ms, process_time
+                    self._replayer.state, recent, targets, request, now_ms, cpu_seconds, self._run
                 )
-                return msgpack.packb((ranges.pack(), process_time() - started))
+                return msgpack.packb((ranges.pack(), cpu_seconds() - started))
             case "time_ms":
                 return self._replayer.state.now_ms
             case "snapshot_part":
@@ -131,6 +143,7 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     os.nice(NICENESS)
     gc.freeze()  # Scanning the imported modules would slow every full collection, and the exit.
+    gc.set_threshold(100_000)  # Loading a state creates many objects, and no garbage.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_AS)
     soft_limit = (
         MEMORY_BYTES_MAX
@@ -151,6 +164,7 @@ async def _serve(path: str, policy: str, request_fd: int, response_fd: int) -> N
     worker = QueryWorker(
         SnapshotStore(SystemDisk(), f"{path}/snapshots", keyring),
         default_policy=parse_default_policy(policy),
+        run=run_in_child,
     )
     try:
         while (frame := read_frame(request_fd)) is not None:

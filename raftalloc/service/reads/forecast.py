@@ -30,7 +30,7 @@ from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Sought
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.state.throttle.limits import Throttle
-from raftalloc.service.reads.whatif import Fork, TooMuch
+from raftalloc.service.reads.whatif import Fork, TooMuch, run_on_copy
 from raftalloc.values.times import is_endless_wait
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.commands import Allocate
     from raftalloc.core.state.root import State
-    from raftalloc.service.reads.whatif import StepResult
+    from raftalloc.service.reads.whatif import CopyRunner, StepResult
 
 STEPS_MAX: Final = 5_000
 """Maximum number of deadlines to simulate."""
@@ -164,33 +164,43 @@ def encode_hypothetical(command: Allocate, principal: str) -> bytes:
     return entries.encode_entry(Entry(0, "", (CommandEnvelope(waiting, Origin(principal)),)))
 
 
-def submit_hypothetical(state: State, request: bytes, now_ms: int) -> tuple[Fork, int]:
-    """Return a fork to which an encoded request was submitted, and its ID, or 0 if rejected."""
-    fork = Fork(state, now_ms=now_ms)
+def submit_hypothetical(copy: State, request: bytes, now_ms: int) -> int:
+    """Submit an encoded request to a copy of the state. Return its ID, or 0 if it is rejected."""
+    fork = Fork(copy, now_ms=now_ms, is_copy=True)
     outcome = fork.submit(entries.decode_entry(request).envelopes[0]).outcome
-    return fork, outcome.subject if outcome and outcome.status != records.REJECTED else 0
+    return outcome.subject if outcome and outcome.status != records.REJECTED else 0
 
 
 def forecast(
-    state: State, targets: Iterable[int] = (), request: bytes = b"", now_ms: int = 0
+    state: State,
+    targets: Iterable[int] = (),
+    request: bytes = b"",
+    now_ms: int = 0,
+    run: CopyRunner = run_on_copy,
 ) -> Forecast:
     """Predict starts for `targets`, or all pending requests, without modifying the state.
 
     With an encoded `request`, predict only its start if submitted at `now_ms`, as `HYPOTHETICAL`.
-    Costs O(state), plus simulation bounded by `BUCKET_VISITS_MAX` and `STEPS_MAX`.
+    Costs one copy, plus simulation bounded by `BUCKET_VISITS_MAX` and `STEPS_MAX`.
     """
     if state.recovery.paused_index:
-        return _without_simulation(state, {}, PAUSED)
+        return _without_simulation(state.index, state.now_ms, {}, PAUSED)
     if request:
-        return _forecast_hypothetical(state, *submit_hypothetical(state, request, now_ms))
-    fork = Fork(state, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
+        return run(state, lambda copy: _forecast_hypothetical(copy, request, now_ms))
+    return run(state, lambda copy: _simulate(copy, targets))
+
+
+def _simulate(state: State, targets: Iterable[int]) -> Forecast:
+    index = state.index
+    at_ms = state.now_ms
+    fork = Fork(state, entries_max=STEPS_MAX, events_max=EVENTS_MAX, is_copy=True)
     may_preempt = _may_preempt(state)
     apply_assumptions(fork.state)
     simulation = Simulation(fork.state, targets)
     is_complete = simulation.run(fork, BUCKET_VISITS_MAX)
     return Forecast(
-        index=state.index,
-        at_ms=state.now_ms,
+        index=index,
+        at_ms=at_ms,
         until_ms=fork.now_ms,
         first_release_ms=simulation.first_release_ms,
         may_preempt=may_preempt,
@@ -200,21 +210,26 @@ def forecast(
     )
 
 
-def _without_simulation(state: State, starts: dict[int, int], unknown: str = "") -> Forecast:
-    return Forecast(state.index, state.now_ms, state.now_ms, 0, False, True, starts, {}, unknown)
+def _without_simulation(
+    index: int, at_ms: int, starts: dict[int, int], unknown: str = ""
+) -> Forecast:
+    return Forecast(index, at_ms, at_ms, 0, False, True, starts, {}, unknown)
 
 
-def _forecast_hypothetical(state: State, fork: Fork, request_id: int) -> Forecast:
+def _forecast_hypothetical(state: State, request: bytes, now_ms: int) -> Forecast:
+    index = state.index
+    at_ms = state.now_ms
+    request_id = submit_hypothetical(state, request, now_ms)
     if not request_id:
-        return _without_simulation(state, {}, REJECTED)
-    if fork.state.allocations.row(request_id) >= 0:
-        return _without_simulation(state, {HYPOTHETICAL: fork.now_ms})
-    found = forecast(fork.state, [request_id])
+        return _without_simulation(index, at_ms, {}, REJECTED)
+    if state.allocations.row(request_id) >= 0:
+        return _without_simulation(index, at_ms, {HYPOTHETICAL: state.now_ms})
+    found = _simulate(state, [request_id])
     starts, timeouts = (
         {HYPOTHETICAL: times[request_id]} if request_id in times else {}
         for times in (found.starts, found.timeouts)
     )
-    return replace(found, index=state.index, starts=starts, timeouts=timeouts)
+    return replace(found, index=index, starts=starts, timeouts=timeouts)
 
 
 class Simulation:

@@ -119,10 +119,6 @@ class StateCursor:
         self._serialized = whole if end < whole.total_bytes else None
         return whole._replace(data=whole.data[offset:end])
 
-    def fork(self) -> State:
-        """Return an independent copy of the state. Costs O(state)."""
-        return entries.decode_state(entries.encode_state(self.state))
-
     def _check_missing(self, chain: bytes, index: int, data: bytes) -> None:
         if not _extends_chain(chain, data):
             self.reset()

@@ -54,7 +54,7 @@ from raftalloc.service.reads.forecast import (
     Simulation,
     timeout_reason,
 )
-from raftalloc.service.reads.whatif import Fork, TooMuch
+from raftalloc.service.reads.whatif import Fork, TooMuch, run_on_copy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.events import Queued
     from raftalloc.core.state.root import State
-    from raftalloc.service.reads.whatif import StepResult
+    from raftalloc.service.reads.whatif import CopyRunner, StepResult
 
 TRIALS: Final = (9, 19)
 """Nine results cut their distribution into ten equally likely parts, and nineteen into twenty."""
@@ -123,6 +123,7 @@ def predict_ranges(
     request: bytes = b"",
     now_ms: int = 0,
     cpu_clock: Callable[[], float] = lambda: 0.0,
+    run: CopyRunner = run_on_copy,
 ) -> StartRanges:
     """Predict the ranges of pending `targets`, or of a hypothetical `request` as in `forecast`.
 
@@ -132,16 +133,18 @@ def predict_ranges(
     if state.recovery.paused_index:
         return StartRanges(state.index, unknown=PAUSED)
     if request:
-        fork, request_id = forecast.submit_hypothetical(state, request, now_ms)
-        found = predict_ranges(fork.state, recent, [request_id], cpu_clock=cpu_clock).get(
-            request_id
-        )
-        return StartRanges(state.index, {HYPOTHETICAL: found})
+
+        def predict_submitted(copy: State) -> StartRange:
+            request_id = forecast.submit_hypothetical(copy, request, now_ms)
+            ranges = predict_ranges(copy, recent, [request_id], cpu_clock=cpu_clock, run=run)
+            return ranges.get(request_id)
+
+        return StartRanges(state.index, {HYPOTHETICAL: run(state, predict_submitted)})
     if not _has_history(state, recent):
         return StartRanges(state.index, unknown=NO_HISTORY)
     pending = [each for each in targets if each in state.queue.requests]
     now_ms = max(now_ms, state.now_ms)
-    trials = _run_trials(state, recent, pending, now_ms, cpu_clock) if pending else []
+    trials = _run_trials(state, recent, pending, now_ms, cpu_clock, run) if pending else []
     if len(trials) >= TRIALS[0]:
         pending += [each for each in trials[0].starts if all(each in t.starts for t in trials)]
     ranges = {each: _summarize(trials, each, now_ms) for each in pending}
@@ -165,19 +168,26 @@ def _run_trials(
     targets: list[int],
     now_ms: int,
     cpu_clock: Callable[[], float],
+    run: CopyRunner,
 ) -> list[Simulation]:
     # Seeded by the request, so that asking again does not change the answer by chance alone.
     rng = default_rng(targets[0])
     arrivals = _recent_requests(state, recent, rng)
+
+    def run_trial(copy: State) -> tuple[Simulation, Generator]:
+        repeated = _repeat(arrivals, now_ms, rng.random())
+        fork = _SampledFork(copy, now_ms, recent, repeated, rng, cpu_clock)
+        trial = Simulation(copy, targets)
+        trial.run(fork, BUCKET_VISITS_MAX)
+        return trial, rng  # It may have advanced in another process.
+
     trials: list[Simulation] = []
     cost = 0
     started = cpu_clock()
     count = TRIALS[0]
     while len(trials) < count:
-        repeated = _repeat(arrivals, now_ms, rng.random())
-        fork = _SampledFork(state, now_ms, recent, repeated, rng, cpu_clock)
-        trials.append(trial := Simulation(fork.state, targets))
-        trial.run(fork, BUCKET_VISITS_MAX)
+        trial, rng = run(state, run_trial)
+        trials.append(trial)
         cost += trial.visits + state.live_count() // _ALLOCATIONS_PER_VISIT
         is_cheap = cost <= CHEAP_COST and cpu_clock() - started <= CPU_SECONDS_MAX
         if len(trials) == TRIALS[0] and is_cheap:
@@ -225,7 +235,9 @@ class _SampledFork(Fork):
         rng: Generator,
         cpu_clock: Callable[[], float],
     ) -> None:
-        super().__init__(state, now_ms=now_ms, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
+        super().__init__(
+            state, now_ms=now_ms, entries_max=STEPS_MAX, events_max=EVENTS_MAX, is_copy=True
+        )
         forecast.apply_assumptions(self.state)
         self._run_times = recent.run_times
         self._rng = rng

@@ -11,7 +11,7 @@ A fork limits its entries and events; `past_states.py` also enforces a time limi
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
@@ -19,9 +19,13 @@ from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.service import series
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
+
+Result = TypeVar("Result")
 
 ENTRIES_MAX: Final = 50_000
 EVENTS_MAX: Final = 200_000
@@ -43,17 +47,37 @@ class StepResult:
     """(index, time in ms, event), in order."""
 
 
+class CopyRunner(Protocol):
+    """Calls a task with a copy of the state, which the task may change. Only its result is kept."""
+
+    def __call__(self, state: State, task: Callable[[State], Result]) -> Result: ...
+
+
+def copy_state(state: State) -> State:
+    return entries.decode_state(entries.encode_state(state))
+
+
+def run_on_copy(state: State, task: Callable[[State], Result]) -> Result:
+    return task(copy_state(state))
+
+
 class Fork:
     """A copy of a state with its own simulated clock."""
 
     def __init__(
-        self, state: State, *, now_ms: int = 0, entries_max: int = 0, events_max: int = 0
+        self,
+        state: State,
+        *,
+        now_ms: int = 0,
+        entries_max: int = 0,
+        events_max: int = 0,
+        is_copy: bool = False,
     ) -> None:
-        """Copy the state in O(state) and start at the later of its time and `now_ms`.
+        """Copy the state in O(state), unless it `is_copy`. Start at the later of its time and `now_ms`.
 
         A limit of 0 selects the module default.
         """
-        self.state = entries.decode_state(entries.encode_state(state))
+        self.state = state if is_copy else copy_state(state)
         self.state.drop_wait_leases()
         self.now_ms = max(now_ms, state.now_ms)
         self._entries_max = self._entries_left = entries_max or ENTRIES_MAX

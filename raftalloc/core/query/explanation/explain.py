@@ -455,15 +455,12 @@ def quota_shortfalls(
     """Return the quota rules that block a request even with an imposed end."""
     if allowed_nodes is not None and state.rules.migration_charged_once:
         return []  # A migration is already charged.
-    found, shortened = (
-        list(
-            checks.find_shortfalls(
-                state, build_charge(run, demand, members, end_time_ms(state, run))
-            )
-        )
-        for run in (queued, shortest_run(state, queued))
-    )
-    shortfalls = shortened if found else []
+
+    def find(run: Queued) -> list[checks.Shortfall]:
+        charge = build_charge(run, demand, members, end_time_ms(state, run))
+        return list(checks.find_shortfalls(state, charge))
+
+    shortfalls = find(shortest_run(state, queued)) if find(queued) else []
     # A draw needs a smaller raise of the limit than an ordinary grant, so report the draw's shortfall.
     exceeded = _find_overruns(state, queued, members)
     columns = [each.column for each in exceeded]
