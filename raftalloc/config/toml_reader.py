@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config.syntax import VALUES_MAX, KeyPath, error_at_line, too_deep, too_many_values
@@ -26,6 +27,8 @@ _STRING_OR_COMMENT: Final = re.compile(
 )
 _LONG_DOTTED_KEY: Final = re.compile(r"(?:\.[ \t]*+[\w-]++[ \t]*+){32}")
 _LONG_NUMBER: Final = re.compile(r"(?<![0-9A-Fa-f_])[0-9A-Fa-f_]{10000}")
+_STRINGS_MAX: Final = 3 * VALUES_MAX
+"""A key, a string and a comment for each value. The outline needs memory for every one."""
 _TABLE_MARKS_MAX: Final = 200_000
 """Each bracket, brace or dot can start a table, for which tomllib needs about 1 KiB."""
 _BOUNDARY: Final = re.compile(r"[\[\]{}\n]")
@@ -33,6 +36,8 @@ _BOUNDARY: Final = re.compile(r"[\[\]{}\n]")
 
 def parse_toml(file: str, text: str) -> dict[str, Any]:
     """Return the top-level table. Raises ConfigError."""
+    if next(islice(_STRING_OR_COMMENT.finditer(text), _STRINGS_MAX, None), None):
+        raise too_many_values(file, VALUES_MAX)
     outline = _outline(text)
     if _LONG_DOTTED_KEY.search(outline):  # tomllib needs quadratic time and memory for these.
         raise too_deep(file)
