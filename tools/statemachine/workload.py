@@ -22,7 +22,7 @@ from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.events import ReservationDefined
 from raftalloc.core.model.fleet import node_assignments, node_layers, pools
-from raftalloc.core.model.quantities import NODE, Vector
+from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.quotas import adjustments, periods
 from raftalloc.core.model.quotas.quota_spec import (
     ANY_VERSION,
@@ -499,6 +499,8 @@ class Workload:
             nodes=self.pick(same.nodes, 1, 2) if "cpu" in dict(same.demand) else same.nodes,
             duration_ms=self.pick(same.duration_ms, self.period(), 2 * same.duration_ms),
         )
+        if resized.demand and all(kind_scope(kind) != NODE for kind, _ in resized.demand):
+            resized = replace(resized, nodes=1)  # The API refuses several nodes without a resource.
         # A standing reservation has no start, and the API refuses a duration without one.
         return resized if same.duration_ms else replace(resized, duration_ms=0)
 
