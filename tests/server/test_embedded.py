@@ -354,6 +354,8 @@ def test_reservation_is_booked_listed_and_cancelled(tmp_path, run):
             found = await call_rpc(
                 transport, "Reservations/Get", reservations_pb2.GetReservationRequest(id=booked.id)
             )
+            assert found.reservation.definition.duration_ms == 1_000
+            found.reservation.ClearField("definition")
             assert found.reservation == booked
             listed = await call_rpc(
                 transport,

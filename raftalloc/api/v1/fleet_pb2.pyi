@@ -848,6 +848,7 @@ class NodeUse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     BUSY_DEVICES_FIELD_NUMBER: _builtins.int
+    IDLE_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The reporting node. It must appear in `node_ids` and cannot be a provider."""
     @_builtins.property
@@ -860,16 +861,24 @@ class NodeUse(_message.Message):
     def busy_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The numbers of the GPUs that some process is using."""
 
+    @_builtins.property
+    def idle_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each GPU by number, how long the reporter has seen no kernel run on it without a gap in its
+        readings, up to a reading just before this call. 0 means busy, and -1 or no item means unknown.
+        The leader keeps these in memory only, and forgets them if the node stops reporting.
+        """
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         shares: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         busy_devices: _abc.Iterable[_builtins.int] | None = ...,
+        idle_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "idle_ms", b"idle_ms", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

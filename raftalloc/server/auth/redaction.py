@@ -132,7 +132,7 @@ def _redact_misplaced(view: TenantView, response: Any) -> None:
 
 def _redact_reservation(view: TenantView, reservation: reservations_pb2.Reservation) -> None:
     reservation.shared_with[:] = list(filter(view.knows_quota, reservation.shared_with))
-    if reservation.name:
+    if reservation.HasField("definition"):
         reservation.definition.shared_with[:] = reservation.shared_with
 
 
