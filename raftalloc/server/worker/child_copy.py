@@ -9,8 +9,9 @@ import gc
 import os
 import pickle
 import resource
+import signal
 from time import process_time
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
 from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
 from raftalloc.service.reads.whatif import run_on_copy
@@ -24,6 +25,7 @@ Result = TypeVar("Result")
 
 SMALL_STATE: Final = 300
 """The number of nodes and pending requests up to which decoding costs less than a process."""
+_PARENT_CHECK_SECONDS: Final = 0.1
 
 
 def run_in_child(state: State, task: Callable[[State], Result]) -> Result:
@@ -33,17 +35,19 @@ def run_in_child(state: State, task: Callable[[State], Result]) -> Result:
     # Every child would otherwise repeat this work at its first entry.
     resource_index.follow(state)
     state.deadlines.compact()
-    reader, writer = os.pipe()
-    child = os.fork()
-    if not child:
-        try:
-            os.close(reader)
-            _send_outcome(writer, state, task)
-        finally:
-            os._exit(0)
-    os.close(writer)
-    with open(reader, "rb") as pipe:
-        reply = pipe.read()
+    parent = os.getpid()
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb") as reader, open(write_fd, "wb") as writer:
+        child = os.fork()
+        if not child:
+            try:
+                reader.close()
+                _exit_with(parent)
+                _send_outcome(writer, state, task)
+            finally:
+                os._exit(0)
+        writer.close()
+        reply = reader.read()
     os.waitpid(child, 0)
     if not reply:
         raise ChildProcessError("the simulation's process ended without a result")
@@ -53,14 +57,25 @@ def run_in_child(state: State, task: Callable[[State], Result]) -> Result:
     return outcome
 
 
-def _send_outcome(writer: int, state: State, task: Callable[[State], object]) -> None:
+def _exit_with(parent: int) -> None:
+    """End this process soon after its parent, which the replica kills at a query's time limit."""
+
+    def check_parent(*_: object) -> None:
+        if os.getppid() != parent:
+            os._exit(1)
+
+    signal.signal(signal.SIGALRM, check_parent)
+    signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_SECONDS, _PARENT_CHECK_SECONDS)
+
+
+def _send_outcome(writer: BinaryIO, state: State, task: Callable[[State], object]) -> None:
     gc.disable()  # A collection would touch, and so copy, every page.
     try:
         outcome = task(state)
     except Exception as error:  # noqa: BLE001 - the parent raises it
         outcome = error
-    with open(writer, "wb") as pipe:
-        pipe.write(pickle.dumps(outcome))
+    writer.write(pickle.dumps(outcome))
+    writer.flush()
 
 
 def cpu_seconds() -> float:

@@ -24,6 +24,17 @@ def remedy(harness, request_id):
     return [each.message for each in for_pending(harness.state, request_id, 0).changes]
 
 
+@pytest.mark.parametrize("size", [{"memory": 4096}, {"cpu": 2000, "memory": 1}])
+def test_omitting_the_changes_keeps_the_causes(size):
+    harness = Harness(node("n", cpu=2000, memory=4096), allocate(cpu=1000, memory=4096))
+    _, request_id = (queue(harness, **size) for _ in range(2))
+    full = for_pending(harness.state, request_id, 0)
+    assert full.changes
+    assert full.sets
+    full.ClearField("changes")
+    assert for_pending(harness.state, request_id, 0, without_changes=True) == full
+
+
 def test_remedy_names_the_requests_ahead():
     harness = Harness(node("n", memory=4096), allocate(memory=4096))
     first, second, third = (queue(harness, memory=4096) for _ in range(3))
