@@ -209,11 +209,11 @@ class LiveEstimator:
             packed = await self._past.query(LogPosition(), "ranges", *arguments)
         except Unavailable:  # A worker that was killed cannot report its CPU time.
             elapsed = self._clock.monotonic() - started_at
-            self._cooldown.record(request_ids, request, StartRanges(0), elapsed)
+            self._cooldown.record(self._engine.state, request_ids, request, StartRanges(0), elapsed)
             raise
         values, cpu_seconds = msgpack.unpackb(packed)
         ranges = StartRanges.unpack(values)
-        self._cooldown.record(request_ids, request, ranges, cpu_seconds)
+        self._cooldown.record(self._engine.state, request_ids, request, ranges, cpu_seconds)
         return ranges
 
     def _on_applied(self, applied: AppliedEntry) -> None:

@@ -9,11 +9,14 @@ from raftalloc.service.reads.forecast import HYPOTHETICAL
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftalloc.core.state.root import State
     from raftalloc.runtime.ports import Clock
     from raftalloc.service.reads.start_ranges import StartRange, StartRanges
 
 CHEAP_SECONDS: Final = 1.0
-"""A simulation that takes less CPU time has no cooldown."""
+"""A simulation that takes less CPU time has no cooldown, unless the state is large."""
+LARGE_STATE: Final = 6_000
+"""In live allocations and pending requests. So many callers could keep a worker busy."""
 COOLDOWN_FACTOR: Final = 10
 GRACE_SECONDS: Final = 180.0
 """How long a result outlives its cooldown, to stand in while the next one is simulated. It
@@ -43,9 +46,15 @@ class RangeCooldown:
         return run is None or self._clock.monotonic() >= run.cooldown_until
 
     def record(
-        self, request_ids: Sequence[int], request: bytes, ranges: StartRanges, cpu_seconds: float
+        self,
+        state: State,
+        request_ids: Sequence[int],
+        request: bytes,
+        ranges: StartRanges,
+        cpu_seconds: float,
     ) -> None:
-        seconds = COOLDOWN_FACTOR * cpu_seconds if cpu_seconds > CHEAP_SECONDS else 0
+        is_large = state.live_count() + state.pending_count() > LARGE_STATE
+        seconds = COOLDOWN_FACTOR * cpu_seconds if is_large or cpu_seconds > CHEAP_SECONDS else 0
         until = self._clock.monotonic() + seconds
         self._latest[_is_listing(request_ids)] = _Run(request, ranges, until)
 

@@ -15,6 +15,7 @@ from raftalloc.client.client import ATTEMPT_TIMEOUT_S
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.server.worker import main as worker
+from raftalloc.service.reads import range_cooldown
 from raftalloc.service.reads.estimates import (
     LiveEstimator,
     ReadOnlyEstimator,
@@ -182,7 +183,7 @@ async def open_with_ranges(monkeypatch, cpu_seconds, intervals=()):
     """Queue two requests behind a run of ten minutes. Each simulation reports `cpu_seconds`."""
     predict = Mock(side_effect=worker.predict_ranges)
     monkeypatch.setattr(worker, "predict_ranges", predict)
-    monkeypatch.setattr(worker, "process_time", lambda: predict.call_count * cpu_seconds)
+    monkeypatch.setattr(worker, "cpu_seconds", lambda: predict.call_count * cpu_seconds)
     runs = RunTimes.fit(np.zeros(50), np.full(50, 600_000.0), np.ones(50, bool))
     recent = RecentWork({("job", False): runs}, [], dict(intervals))
     harness = await EstimatorHarness().open(AsyncMock(return_value=recent.pack()))
@@ -202,6 +203,21 @@ def test_polling_simulates_costly_ranges_a_tenth_of_the_time(
             _, ranges = await harness.estimates.get_outlook(page)
             assert ranges.get(page[0]).median_ms == START_MS + 611_000
             await harness.replica.clock.advance(20, step=20)
+        assert harness.spawn.frames.count("ranges") == simulations
+        await harness.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("large_state", "simulations"), [(range_cooldown.LARGE_STATE, 3), (0, 1)])
+def test_cheap_ranges_cool_down_only_on_a_large_cluster(
+    run: Run, monkeypatch, large_state, simulations
+):
+    async def scenario() -> None:
+        monkeypatch.setattr(range_cooldown, "LARGE_STATE", large_state)
+        harness, _ = await open_with_ranges(monkeypatch, 0.9)
+        for _ in range(3):
+            await harness.estimates.get_outlook((), encode_hypothetical(JOB, "local"))
         assert harness.spawn.frames.count("ranges") == simulations
         await harness.close()
 
