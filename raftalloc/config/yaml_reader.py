@@ -36,6 +36,8 @@ _ESCAPED_PAIR: Final = re.compile(
     r"\\\\|\\u([dD][89abAB][0-9a-fA-F]{2})\\u([dD][c-fC-F][0-9a-fA-F]{2})"
 )
 """An escaped backslash, or the two halves as which JSON escapes an emoji."""
+_CHARACTERS_PER_VALUE: Final = 256
+"""Long text counts as several values, since each alias of it costs time and memory by its length."""
 _LARGE_LENGTH: Final = 64 << 10
 _PYTHON_LENGTH_MAX: Final = 1 << 20
 """PyYAML's own scanner would need minutes to explain an error in a longer text."""
@@ -132,8 +134,11 @@ def _count_values(file: str, events: Iterable[yaml.Event], limit: int) -> None:
                 is_mapping = isinstance(event, yaml.MappingStartEvent)
                 stack.append(_Collection(event.anchor, is_mapping, count))
                 count += 1
-            elif not (parent.is_mapping and parent.children % 2):  # Keys are not values.
-                count += 1
+            elif isinstance(event, yaml.ScalarEvent):
+                is_key = parent.is_mapping and parent.children % 2
+                extra = len(event.value) // _CHARACTERS_PER_VALUE
+                anchor_sizes[event.anchor] = 1 + extra
+                count += extra if is_key else 1 + extra
             if count > limit:
                 raise too_many_values(file, limit)
             if len(stack) > DEPTH_MAX + 2:

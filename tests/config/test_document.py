@@ -47,6 +47,8 @@ INVALID = {
     "dotted.toml": ("a." * 100_000 + "a = 1", "nested too deeply"),
     "escaped.toml": ('"\\"".' + "a." * 20_000 + "a = 1", "nested too deeply"),
     "indented.toml": (" " * 100 + "[" + "'a' . " * 20_000 + "a]", "nested too deeply"),
+    "text.yaml": (f"a: &a {'x' * 99_000}\nb: [{'*a,' * 300}]", "too many values"),
+    "keys.yaml": (f"a: &a\n  ? {'x' * 99_000}\n  : 1\nb: [{'*a,' * 300}]", "too many values"),
     "values.toml": ("a = [" + "1," * 500_000 + "]", "too many values"),
     "values.yaml": (f"a: &a [{'1,' * 999}]\nb: [{'*a,' * 501}]\n{LONG_COMMENT}", "at most 500000"),
     "tables.toml": ("[a.b]\n" * 100_001, "too many tables"),
