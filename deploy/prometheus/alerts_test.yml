@@ -483,6 +483,21 @@ tests:
               summary: A low request has been waiting for 5h 0m 0s.
               runbook: docs/guides/runbook.md#raftallocrequestsstarving
 
+  - name: RaftallocGpusIdle
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_gpu_idle_seconds{job="raftalloc-a",instance="n1",quota="lab"}', values: 7200+0x60}
+      - {series: 'raftalloc_gpu_idle_seconds{job="raftalloc-a",instance="n1",quota="vision"}', values: 600+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocGpusIdle, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocGpusIdle
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, quota: lab}
+            exp_annotations:
+              summary: Work of lab has left its GPUs idle for 2h 0m 0s.
+              runbook: docs/guides/runbook.md#raftallocgpusidle
+
   - name: RaftallocProviderWaitsLong
     interval: 1m
     input_series:

@@ -145,6 +145,15 @@ FIELDS: Final = (
         written_as="max_duration",
     ),
     QuotaField(
+        "gpu_idle_timeout_ms",
+        FieldType.DURATION,
+        flag="--gpu-idle-timeout",
+        label="GPU idle timeout",
+        help="Preempt work whose GPUs have all been idle this long, from 1m. Child quotas inherit it.",
+        maximum=DURATION_MS_MAX,
+        written_as="gpu_idle_timeout",
+    ),
+    QuotaField(
         "grace_ms",
         FieldType.DURATION,
         flag="--grace",

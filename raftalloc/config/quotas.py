@@ -133,7 +133,7 @@ def _resolve_alias(key: str) -> tuple[str, str]:
     key = key.lower()
     if key in _COUNT_ALIASES:
         return _COUNT_ALIASES[key], ""
-    if key == "max_duration":  # A setting. No kind can have this name.
+    if key in ("max_duration", "gpu_idle_timeout"):  # Settings. No kind can have these names.
         return key, ""
     word = key.removeprefix(_MAX_PREFIX).removesuffix(_PER_AGENT)
     if not (key.startswith(_MAX_PREFIX) or find_kind(word)):

@@ -194,14 +194,20 @@ class FleetMixin(ManagerBase):
         return await self._client.allocator.migrate(request)
 
     async def terminate(
-        self, allocation_id: int, *, reason: str, pending_only: bool = False
+        self,
+        allocation_id: int,
+        *,
+        reason: str,
+        pending_only: bool = False,
+        grace: Duration | None = None,
     ) -> None:
-        """End an allocation, pending request or reservation immediately, regardless of owner.
+        """End an allocation, pending request or reservation, regardless of owner.
 
         Args:
             allocation_id: The ID to end.
             reason: One line of up to 256 characters, recorded with the caller's principal.
             pending_only: Cancel only the members of a request that have not started.
+            grace: Give an allocation a preemption notice and this much time, instead of ending it at once.
 
         Raises:
             Forbidden: The caller lacks the permission `terminate`.
@@ -211,6 +217,7 @@ class FleetMixin(ManagerBase):
             allocation_id=check_integer(allocation_id, field="allocation_id"),
             reason=reason,
             pending_only=pending_only,
+            grace_ms=to_duration_ms(grace, field="grace"),
         )
         await self._client.allocator.terminate(request)
 

@@ -74,6 +74,8 @@ class QuotaMixin(ManagerBase):
             adjustments: Automatic adjustment rules by name. See `set_quota_rule`.
             default_duration: Duration of a request that names none, or None to inherit it.
             max_duration: Longest duration of a request with its extensions, or None for no limit.
+            gpu_idle_timeout: Duration after which work whose GPUs are all idle is preempted, or None to
+                inherit it.
             grace_period: Duration before over-quota allocations are ended.
             burst_allowance: Multiplier on the limits during a burst, such as 1.5.
             burst_period: Duration of a burst. Required with `burst_allowance`.

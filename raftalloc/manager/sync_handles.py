@@ -11,7 +11,7 @@ from raftalloc.client.throttle.limiter import SyncRateLimiter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from datetime import datetime
+    from datetime import datetime, timedelta
     from types import TracebackType
     from typing import Self
 
@@ -60,6 +60,8 @@ class SyncAllocation:
     ends_at: datetime | None
     end_imposed: bool
     preempt_at: datetime | None
+    preempt_reason: str
+    gpu_idle: timedelta | None
     index: int
 
     def __init__(self, manager: BlockingManager, allocation: Allocation) -> None:

@@ -20,7 +20,9 @@ from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_period
+from raftalloc.core.model.quotas.quota_spec import IDLE_TIMEOUT_MS_MIN
 from raftalloc.core.model.throttling.throttle import SLOTS
+from raftalloc.core.query.idle_gpus import CardReadings, find_idle
 from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
 from raftalloc.core.query.shortages import Waiters, waiting_since_ms
@@ -56,6 +58,7 @@ class Scrape:
     now_ms: int
     exhaustion_ms: Callable[[str, Account, int], int]
     refused_ms: Callable[[str, Account, int], int]
+    gpu_readings: CardReadings
     directory: str
     voters: int
     voters_active: int | None
@@ -154,6 +157,19 @@ def _budget_rows(scrape: Scrape) -> Iterator[Row]:
                 (scrape.now_ms - refused_ms) / 1000 if refused_ms else None,
             )
             yield (name, budget.kind, format_period(budget.period, budget.length_ms)), values
+
+
+def _idle_gpu_rows(scrape: Scrape) -> Iterator[Row]:
+    state = scrape.state
+    tree = state.quotas
+    rows, times = find_idle(state, scrape.gpu_readings, IDLE_TIMEOUT_MS_MIN)
+    found: dict[str, tuple[int, float]] = {}
+    for row, idle_ms in work.counted(zip(rows.tolist(), times.tolist(), strict=True), 5):
+        quotas = tree.chain(state.allocations.get(row, "quota"))
+        name = next(tree.names[each] for each in quotas if not tree.implicit[each])
+        cards, seconds = found.get(name, (0, 0))
+        found[name] = cards + len(state.allocations.devices(row)), max(seconds, idle_ms / 1000)
+    yield from (((name,), values) for name, values in found.items())
 
 
 def _queue_rows(scrape: Scrape) -> Iterator[Row]:
@@ -310,6 +326,18 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             ),
         },
         _budget_rows,
+    ),
+    GaugeTable(
+        "idle_gpus",
+        ("quota",),
+        {
+            "raftalloc_idle_gpus": (
+                "GPUs of a quota's own allocations that have been idle for a minute or more. "
+                "Absent if there are none, and on followers."
+            ),
+            "raftalloc_gpu_idle_seconds": "The longest idle time of those allocations.",
+        },
+        _idle_gpu_rows,
     ),
     GaugeTable(
         "queue",

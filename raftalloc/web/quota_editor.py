@@ -34,6 +34,7 @@ _COUNT_KEYS: Final = tuple(spec.key for spec in FIELDS if spec.type is FieldType
 _DURATION_KEYS: Final = {
     "default_duration_ms": "default_duration",
     "max_duration_ms": "max_duration",
+    "gpu_idle_timeout_ms": "gpu_idle_timeout",
 }
 _DEFAULTS: Final = {"parent": "root", "weight": "1"}
 

@@ -272,7 +272,7 @@ async def terminate(world, rng):
     single = ResourceRequest(agent_id=agent(rng), resources={"cpu": 0.5}, duration=2)
     granted = world.record([await world.manager.allocate_resources(single)])
     for allocation in (*granted, *recent(rng, world.allocations)):
-        await world.manager.terminate(allocation.id, reason="stuck")
+        await world.manager.terminate(allocation.id, reason="stuck", grace=rng.choice([None, 1]))
 
 
 @operation(fast_path=False)
@@ -386,6 +386,7 @@ async def set_quota(world, rng):
         "grace_period": 1,
         "default_duration": rng.choice([None, 5]),
         "max_duration": rng.choice([None, 600]),
+        "gpu_idle_timeout": rng.choice([None, 60]),
     }
     burst = rng.choice([{}, {"burst_allowance": 1.5, "burst_period": 1}])
     limits = {"cpu": rng.choice([16, 64])}

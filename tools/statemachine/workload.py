@@ -35,7 +35,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
-from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6, RULES_8
+from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6, RULES_8, RULES_12
 from raftalloc.core.model.scheduling import placement_spec as placement
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.throttling import throttle
@@ -573,6 +573,16 @@ class Workload:
             ),
         )
 
+    def terminate(self) -> c.Terminate:
+        subject_id = self.pick(
+            self.allocation()[0], self.cancel().request_id, self.reservation_id()
+        )
+        if self.state.rules_version >= RULES_12 and self.uses("gentle ends", 0.6):
+            is_idle = self.pick(True, False)
+            grace_ms = 0 if is_idle else self.period()
+            return c.Terminate(self.allocation()[0], "test", grace_ms=grace_ms, is_idle=is_idle)
+        return c.Terminate(subject_id, "test")
+
     def extend_series(self) -> ExtendSeries:
         series = [key for key, each in self.state.templates.by_id.items() if each.event.cron]
         minute_ms = self.now_ms // 60_000 * 60_000
@@ -706,6 +716,8 @@ class Workload:
         if self.state.rules_version >= RULES_5 and self.uses("duration rules", 0.15):
             default_ms, max_ms = self.period_or_zero(), self.period_or_zero()
             spec = replace(spec, default_duration_ms=default_ms, max_duration_ms=max_ms)
+        if self.state.rules_version >= RULES_12 and self.uses("gentle ends", 0.6):
+            spec = replace(spec, gpu_idle_timeout_ms=60_000)
         if self.uses("adjustments", 0.1):
             targets = [adjustments.LIMIT] * len(limits) + [adjustments.NOMINAL] * len(nominal)
             spec = replace(
@@ -1006,9 +1018,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     ),
     c.Terminate: (
         8,
-        lambda w: c.Terminate(
-            w.pick(w.allocation()[0], w.cancel().request_id, w.reservation_id()), "test"
-        ),
+        Workload.terminate,
     ),
     c.Reserve: (25, Workload.reserve),
     c.CancelReservation: (8, lambda w: c.CancelReservation(w.reservation_id())),

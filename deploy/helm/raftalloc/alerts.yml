@@ -260,6 +260,14 @@ groups:
           summary: A {{ $labels.priority }} request has been waiting for {{ $value | humanizeDuration }}.
           runbook: docs/guides/runbook.md#raftallocrequestsstarving
 
+      - alert: RaftallocGpusIdle
+        expr: max by (job, quota) (raftalloc_gpu_idle_seconds) > 3600
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Work of {{ $labels.quota }} has left its GPUs idle for {{ $value | humanizeDuration }}.
+          runbook: docs/guides/runbook.md#raftallocgpusidle
+
       - alert: RaftallocProviderWaitsLong
         expr: |
           max by (job, provider, kind) (

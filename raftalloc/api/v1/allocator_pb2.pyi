@@ -1143,12 +1143,17 @@ class TerminateRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
     PENDING_ONLY_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
     allocation_id: _builtins.int
     reason: _builtins.str
     """Required. One line of up to 256 characters, recorded in the `Terminated` event."""
     pending_only: _builtins.bool
     """Whether to cancel only the members of a request that are still pending, and never end an
     allocation. A request shares its ID with its first member, which may have started.
+    """
+    grace_ms: _builtins.int
+    """If not 0, an allocation gets a preemption notice, and ends after this time unless it is released
+    or has an earlier notice. It is not requeued.
     """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
@@ -1161,10 +1166,11 @@ class TerminateRequest(_message.Message):
         reason: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
         pending_only: _builtins.bool = ...,
+        grace_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "idempotency", b"idempotency", "pending_only", b"pending_only", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "grace_ms", b"grace_ms", "idempotency", b"idempotency", "pending_only", b"pending_only", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1175,16 +1181,20 @@ class TerminateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    deadline_ms: _builtins.int
+    """The deadline of the allocation's notice, or 0 if the subject has ended."""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        deadline_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1691,6 +1701,7 @@ class ListRequest(_message.Message):
     IN_COLUMNS_FIELD_NUMBER: _builtins.int
     UNDER_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
+    GPU_IDLE_MS_FIELD_NUMBER: _builtins.int
     agent_id: _builtins.str
     agent_type: _builtins.str
     workflow_id: _builtins.str
@@ -1715,6 +1726,8 @@ class ListRequest(_message.Message):
     """If set, lists only the work of this quota and its descendants. `agent_type` excludes those."""
     search: _builtins.str
     """If set, the agent or workflow ID must contain this text. Case is ignored."""
+    gpu_idle_ms: _builtins.int
+    """If set, lists only the allocations whose `gpu_idle_ms` is at least this. Not for past states."""
     def __init__(
         self,
         *,
@@ -1731,10 +1744,11 @@ class ListRequest(_message.Message):
         in_columns: _builtins.bool = ...,
         under: _builtins.str = ...,
         search: _builtins.str = ...,
+        gpu_idle_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "in_columns", b"in_columns", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "request_id", b"request_id", "search", b"search", "state", b"state", "under", b"under", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "gpu_idle_ms", b"gpu_idle_ms", "in_columns", b"in_columns", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "request_id", b"request_id", "search", b"search", "state", b"state", "under", b"under", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

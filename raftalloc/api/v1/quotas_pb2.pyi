@@ -333,6 +333,7 @@ class Allowance(_message.Message):
     NESTED_AGENT_LIMITS_FIELD_NUMBER: _builtins.int
     DEFAULT_DURATION_MS_FIELD_NUMBER: _builtins.int
     MAX_DURATION_MS_FIELD_NUMBER: _builtins.int
+    GPU_IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     allocations_max: _builtins.int
     """The maximum number of live allocations across this quota and its descendants."""
     agent_allocations_max: _builtins.int
@@ -371,6 +372,10 @@ class Allowance(_message.Message):
     max_duration_ms: _builtins.int
     """The longest duration of a request, including its extensions, across this quota and its descendants.
     A longer one is rejected with DURATION_EXCEEDED, also if the quota is soft. 0 sets no limit.
+    """
+    gpu_idle_timeout_ms: _builtins.int
+    """An allocation whose GPUs have all been idle for this long gets a preemption notice, and is not
+    requeued. At least one minute. If 0, it is inherited from the parent.
     """
     @_builtins.property
     def nominal(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -424,10 +429,11 @@ class Allowance(_message.Message):
         nested_agent_limits: _builtins.bool = ...,
         default_duration_ms: _builtins.int = ...,
         max_duration_ms: _builtins.int = ...,
+        gpu_idle_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "agent_allocations_max", b"agent_allocations_max", "allocations_max", b"allocations_max", "grace_ms", b"grace_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "adjustments", b"adjustments", "agent_allocations_max", b"agent_allocations_max", "agent_limits", b"agent_limits", "allocations_max", b"allocations_max", "borrowing_limits", b"borrowing_limits", "budgets", b"budgets", "burst", b"burst", "burst_ms", b"burst_ms", "burst_priority", b"burst_priority", "default_duration_ms", b"default_duration_ms", "grace_ms", b"grace_ms", "lending_limits", b"lending_limits", "max_duration_ms", b"max_duration_ms", "nested_agent_limits", b"nested_agent_limits", "nominal", b"nominal", "nominal_from_parent", b"nominal_from_parent", "refuse_unknown", b"refuse_unknown", "soft", b"soft", "workflow_budgets", b"workflow_budgets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max", "_allocations_max", b"_allocations_max", "_grace_ms", b"_grace_ms", "adjustments", b"adjustments", "agent_allocations_max", b"agent_allocations_max", "agent_limits", b"agent_limits", "allocations_max", b"allocations_max", "borrowing_limits", b"borrowing_limits", "budgets", b"budgets", "burst", b"burst", "burst_ms", b"burst_ms", "burst_priority", b"burst_priority", "default_duration_ms", b"default_duration_ms", "gpu_idle_timeout_ms", b"gpu_idle_timeout_ms", "grace_ms", b"grace_ms", "lending_limits", b"lending_limits", "max_duration_ms", b"max_duration_ms", "nested_agent_limits", b"nested_agent_limits", "nominal", b"nominal", "nominal_from_parent", b"nominal_from_parent", "refuse_unknown", b"refuse_unknown", "soft", b"soft", "workflow_budgets", b"workflow_budgets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__agent_allocations_max: _TypeAlias = _typing.Literal["agent_allocations_max"]  # noqa: Y015
     _WhichOneofArgType__agent_allocations_max: _TypeAlias = _typing.Literal["_agent_allocations_max", b"_agent_allocations_max"]  # noqa: Y015

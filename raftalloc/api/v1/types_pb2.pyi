@@ -1143,6 +1143,7 @@ class Allocation(_message.Message):
     OVERTAKEN_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     OUTAGE_FIELD_NUMBER: _builtins.int
+    GPU_IDLE_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     request_id: _builtins.int
     """The ID of the originating request. The members of a request with `count` n have the IDs
@@ -1210,10 +1211,16 @@ class Allocation(_message.Message):
     terminated_by: _builtins.str
     """The operator who ended or cancelled it with Terminate. Set by Get and Follow."""
     termination_reason: _builtins.str
-    """The reason that this operator gave."""
+    """The reason that this operator gave, or that its GPUs were idle. Both fields are also set during
+    the grace period of such an end.
+    """
     overtaken: _builtins.str
     """For a request that left the queue in the last ten seconds, a description of the running work
     that overtook it, and by which rule.
+    """
+    gpu_idle_ms: _builtins.int
+    """How long no kernel has run on any of its GPUs, or on those of its gang, as of the nodes' last
+    reports. 0 means busy. Absent if that is not measured. Set by Get and List, except in columns.
     """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -1291,12 +1298,15 @@ class Allocation(_message.Message):
         overtaken: _builtins.str = ...,
         holders: _abc.Iterable[Global___Holders] | None = ...,
         outage: Global___Outage | None = ...,
+        gpu_idle_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "outage", b"outage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_idle_ms", b"_gpu_idle_ms", "estimate", b"estimate", "gpu_idle_ms", b"gpu_idle_ms", "outage", b"outage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms", "holders", b"holders", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "outage", b"outage", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_idle_ms", b"_gpu_idle_ms", "again_of", b"again_of", "agent_id", b"agent_id", "agent_type", b"agent_type", "deadline_ms", b"deadline_ms", "devices", b"devices", "end_imposed", b"end_imposed", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ends_ms", b"ends_ms", "estimate", b"estimate", "expires_ms", b"expires_ms", "fencing_token", b"fencing_token", "gpu_idle_ms", b"gpu_idle_ms", "granted_ms", b"granted_ms", "holders", b"holders", "id", b"id", "index", b"index", "labels", b"labels", "lease_ttl_ms", b"lease_ttl_ms", "migrate_ms", b"migrate_ms", "node_id", b"node_id", "non_preemptible", b"non_preemptible", "outage", b"outage", "overtaken", b"overtaken", "position", b"position", "preempt_ms", b"preempt_ms", "preemptor_id", b"preemptor_id", "principal", b"principal", "priority", b"priority", "queued_ms", b"queued_ms", "replacement_id", b"replacement_id", "replaces_id", b"replaces_id", "request_id", b"request_id", "requeue", b"requeue", "reservation_id", b"reservation_id", "resources", b"resources", "state", b"state", "suppliers", b"suppliers", "terminated_by", b"terminated_by", "termination_reason", b"termination_reason", "waiting_count", b"waiting_count", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__gpu_idle_ms: _TypeAlias = _typing.Literal["gpu_idle_ms"]  # noqa: Y015
+    _WhichOneofArgType__gpu_idle_ms: _TypeAlias = _typing.Literal["_gpu_idle_ms", b"_gpu_idle_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu_idle_ms) -> _WhichOneofReturnType__gpu_idle_ms | None: ...
 
 Global___Allocation: _TypeAlias = Allocation  # noqa: Y015
 

@@ -153,7 +153,8 @@ class Supervisor:
         if allocation.id != self._original_id:
             return End(f"{name} is being migrated off this machine")
         if allocation.preempt_at:
-            return End(f"{name} will be preempted at {allocation.preempt_at:%H:%M:%S} UTC")
+            notice = f"{name} will be preempted at {allocation.preempt_at:%H:%M:%S} UTC"
+            return End(": ".join(filter(None, (notice, allocation.preempt_reason))))
         for end in self._ends.earliest(), self._ends.of_duration():
             if loop_time() >= end.terminate_at:
                 return end

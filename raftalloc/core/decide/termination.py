@@ -1,4 +1,4 @@
-"""End allocations without their owners: at an operator's request, or on a lost node."""
+"""End allocations without their owners: at an operator's request, for idle GPUs, or on a lost node."""
 
 from __future__ import annotations
 
@@ -18,9 +18,13 @@ from raftalloc.core.model.events import (
     NODE_LOST,
     TERMINATED,
     Event,
+    Preempting,
     Terminated,
 )
+from raftalloc.core.model.events.preemption import FOR_IDLENESS, FOR_OPERATOR
 from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.preemption.idleness import may_end_for_idleness
+from raftalloc.core.preemption.notices import build_preempting_event
 from raftalloc.core.state.root import State
 
 
@@ -33,6 +37,8 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     """
     allocations = state.allocations
     row = allocations.row(command.allocation_id)
+    if command.is_idle and not (row >= 0 and may_end_for_idleness(state, row)):
+        return Outcome(DONE, command.allocation_id)  # It has changed since the leader looked.
     if command.pending_only and command.allocation_id not in state.queue.requests:
         # `cancel` builds the rejection for an ID that is not pending.
         return (yield from cancel(state, Cancel(command.allocation_id, ""), origin))
@@ -43,16 +49,28 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
         yield from undo_migration(state, command.allocation_id, replacement)
     # `Terminated` only records who asked and why. The event that follows it ends the allocation.
     ended = build_ended_event(state, row, TERMINATED)
+    notice = _build_notice(state, row, command)
     yield Terminated(
         ended.allocation_id,
-        origin.principal,
+        "" if command.is_idle else origin.principal,
         command.reason,
         ended.agent_id,
         ended.workflow_id,
         ended.node_id,
+        notice.deadline_ms if notice else 0,
     )
-    yield ended
+    yield notice or ended
     return Outcome(DONE, command.allocation_id, count=1)
+
+
+def _build_notice(state: State, row: int, command: Terminate) -> Preempting | None:
+    """Return the notice of a gentle end. It never postpones the deadline of an earlier notice."""
+    if command.is_idle:
+        return build_preempting_event(state, row, FOR_IDLENESS, state.grace_end_ms)
+    if not command.grace_ms:
+        return None
+    deadlines = state.now_ms + command.grace_ms, state.allocations.get(row, "preempt_ms")
+    return build_preempting_event(state, row, FOR_OPERATOR, min(filter(None, deadlines)))
 
 
 def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decision:

@@ -541,11 +541,18 @@ class ReturnBudget:
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """End an allocation, pending request or reservation regardless of its owner."""
+    """End an allocation, pending request or reservation regardless of its owner.
+
+    Attributes:
+        grace_ms: If not 0, an allocation gets a preemption notice, and this much time.
+        is_idle: The leader has found its GPUs idle. It gets a notice with the usual grace period.
+    """
 
     allocation_id: int
     reason: str
     pending_only: bool = False
+    grace_ms: int = 0
+    is_idle: bool = False
 
 
 @dataclass(frozen=True, slots=True)

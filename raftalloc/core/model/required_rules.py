@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.billing import UNMETERED_REQUESTS
 from raftalloc.core.model.accounting.costs import SetPrices
-from raftalloc.core.model.commands import ApplyQuotas, Reserve
+from raftalloc.core.model.commands import ApplyQuotas, Reserve, Terminate
 from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_12
 from raftalloc.core.model.throttling import throttle
@@ -27,7 +27,8 @@ ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
     throttle.AcquirePermit: ("caller.is_type_explicit",),
     throttle.SettlePermit: ("caller.is_type_explicit",),
     throttle.SetRateLimit: ("digest",),
-    ApplyQuotas: ("earlier_spending",),
+    ApplyQuotas: ("earlier_spending", "nodes.allowance.gpu_idle_timeout_ms"),
+    Terminate: ("grace_ms", "is_idle"),
     Reserve: ("changed_id",),
     SetPrices: ("prices.is_date_implied", "token_prices.is_date_implied"),
 }

@@ -4,7 +4,7 @@ A victim's notice (`Preempting`) names its deadline and its preemptor, as a numb
 
     positive  the ID of a request, reservation, migration's claim or pool eviction
     0         a quota over its limits
-    negative  an exhausted budget (`over_budget.budget_preemptor_id`), `FOR_NODE`, `FOR_GANG` or `FOR_CLOSED_WINDOW`
+    negative  an exhausted budget (`over_budget.budget_preemptor_id`), or a constant such as `FOR_NODE`
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
+from raftalloc.core.model.events.preemption import FINAL_PREEMPTORS, FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
 from raftalloc.core.scheduler.gang_members import in_same_gangs
@@ -88,15 +88,15 @@ def _members_to_requeue(state: State, row: int) -> int:
 def build_requeued_request(state: State, row: int) -> Queued | None:
     """Build the new request of the victim in `row`, which must still be in the table.
 
-    Return None if it did not opt in, it has finished, the queue is full, or its replacement or a later
-    member of its gang stands in for it.
+    Return None if it did not opt in, it has finished or was terminated, the queue is full, or its
+    replacement or a later member of its gang stands in for it.
     """
     allocations = state.allocations
     strings = state.strings
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= pending.PENDING_MAX:
         return None
-    if has_finished_in_time(state, row):
+    if has_finished_in_time(state, row) or allocations.get(row, "preemptor") in FINAL_PREEMPTORS:
         return None
     # A migrating allocation has a replacement on another node. That is uncharged while this one still
     # bears the quota charge for both.

@@ -69,6 +69,14 @@ def _cancel_response(
     return allocator_pb2.CancelResponse(index=outcome.index, cancelled_count=outcome.count)
 
 
+def _terminate_response(
+    request: allocator_pb2.TerminateRequest, outcome: Outcome, state: State
+) -> allocator_pb2.TerminateResponse:
+    row = -1 if request.pending_only else state.allocations.row(request.allocation_id)
+    deadline_ms = state.allocations.get(row, "preempt_ms") if row >= 0 else 0
+    return allocator_pb2.TerminateResponse(index=outcome.index, deadline_ms=deadline_ms)
+
+
 def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
     return commands.Cordon(validation.required_name("node_id", request.node_id))
 
@@ -140,7 +148,7 @@ def _set_queue_response(
 
 # Not annotated, so that mypy checks each row's functions against its own request type.
 _ROWS: Final = (
-    WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate),
+    WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate, _terminate_response),
     WriteRpc(allocator_pb2.RebindRequest, node_assignments.parse_rebind),
     WriteRpc(
         allocator_pb2.ReplaceVictimsRequest,

@@ -243,8 +243,10 @@ class FleetServicer:
                 problem = f"{node_id} is a provider"
                 remedy = "report measured load only for nodes"
                 raise InvalidRequest(f"measured[{index}].node_id", problem, remedy)
+        idle_ms = requests.parse_idle_gpus(request)
         unowned = check_reported(self._engine.state, call.authority, (*node_ids, *measured))
         unknown = self._ticker.heartbeat(node_ids, measured, requests.parse_busy_devices(request))
+        self._ticker.record_idle_gpus(idle_ms)
         await self._claim(unowned, call)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)
 

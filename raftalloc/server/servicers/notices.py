@@ -186,6 +186,14 @@ class NoticesServicer:
                 changed[allocation_id] = row
         return changed
 
+    def add_termination(self, allocation: types_pb2.Allocation) -> None:
+        """Add who has recently ended an allocation or given it notice, and why."""
+        event = self._terminations.find(allocation.id)
+        # An event with neither may be for the pending members of the request with this ID.
+        if event and (event.deadline_ms or allocation.end_reason == TERMINATED):
+            allocation.terminated_by = event.principal
+            allocation.termination_reason = event.reason
+
     def _describe_changes(
         self, held: Mapping[int, int], call: Call, *, were_visible: bool
     ) -> notices_pb2.FollowResponse:
@@ -195,6 +203,7 @@ class NoticesServicer:
         for allocation_id, row in work.counted(self._find_changed(held, call).items(), 30):
             if row >= 0:
                 response.changed.append(_describe(state, row))
+                self.add_termination(response.changed[-1])
             elif were_visible and (ended := views.tombstone(state, allocation_id)):
                 notice = response.changed.add(
                     id=allocation_id,
@@ -203,9 +212,7 @@ class NoticesServicer:
                     ended_ms=ended.ended_ms,
                     replacement_id=ended.replacement,
                 )
-                if ended.reason == TERMINATED and (event := self._terminations.find(allocation_id)):
-                    notice.terminated_by = event.principal
-                    notice.termination_reason = event.reason
+                self.add_termination(notice)
             else:
                 response.changed.add(id=allocation_id)
         return response

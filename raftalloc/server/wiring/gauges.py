@@ -34,6 +34,7 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
             now_ms=max(components.clock.now_ms(), state.now_ms),
             exhaustion_ms=components.spending.exhaustion_ms,
             refused_ms=components.spending.refused_ms,
+            gpu_readings=components.ticker.gpu_readings(),
             directory=directory,
             voters=len(voters),
             voters_active=len(voters - inactive) if consensus.is_leader else None,

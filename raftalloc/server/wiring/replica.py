@@ -495,6 +495,7 @@ def _build_servicers(
             estimates=components.estimates,
             owners=owners,
             notices=notices,
+            gpu_readings=components.ticker.gpu_readings,
         ),
         "Access": AccessServicer(
             engine=engine, writer=writer, policy=AccessPolicy(config.roles), clock=components.clock

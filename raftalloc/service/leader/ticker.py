@@ -10,8 +10,10 @@ from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturne
 from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
 from raftalloc.core.query import views
+from raftalloc.core.query.idle_gpus import NO_READINGS, CardReadings
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.service import series
+from raftalloc.service.leader.gpu_activity import GpuActivity
 from raftalloc.service.leader.heartbeats import HeartbeatTracker, LoadReports
 from raftalloc.telemetry.logs import get_logger
 
@@ -44,7 +46,7 @@ _NO_REPORTS: Final[Mapping[str, Mapping[str, int]]] = {}
 
 
 class Ticker:
-    """Proposes `TakeLead` each term, then ticks, newer rules, occurrences, liveness changes and load reports."""
+    """Proposes `TakeLead`, ticks, newer rules, occurrences, liveness changes, load reports and ends of idle work."""
 
     def __init__(
         self,
@@ -72,6 +74,7 @@ class Ticker:
         self._needs_tick = needs_tick
         self._heartbeats = HeartbeatTracker()
         self._reports = LoadReports()
+        self._gpus = GpuActivity()
         self._tracked_term = 0
         self._fleet_scanned_at = 0.0
         self._series_scanned_at = 0.0
@@ -132,6 +135,21 @@ class Ticker:
         if not had_pending and self._reports.due_in(now) is not None:
             self.wake()
 
+    def record_idle_gpus(self, idle_ms: Mapping[str, Sequence[int]]) -> None:
+        """Record the idle time of each card of some nodes. Call it after `heartbeat`."""
+        now_ms = self._cluster_clock.now_ms()
+        for node_id, cards in idle_ms.items():
+            if (row := self._engine.state.fleet.row(node_id)) >= 0:
+                self._gpus.record(row, cards, now_ms)
+
+    def gpu_readings(self) -> CardReadings:
+        """Return the recent reports of idle GPUs, which only the leader has."""
+        return (
+            self._gpus.readings(self._cluster_clock.now_ms())
+            if self.is_active_leader
+            else NO_READINGS
+        )
+
     def wake(self) -> None:
         """Wake the loop because a deadline or the leadership may have changed."""
         wakeup = self._wakeup
@@ -157,6 +175,7 @@ class Ticker:
             self._tracked_term = self._consensus.term
             self._heartbeats.reset(self._engine.state, self._outages.serving_time())
             self._reports.clear()
+            self._gpus.restart(self._cluster_clock.now_ms())
         return True
 
     def _on_applied(self, applied: AppliedEntry) -> None:
@@ -211,8 +230,11 @@ class Ticker:
 
     async def _propose_due(self) -> None:
         """Propose the commands that are due. After a failure they become due again."""
+        if self._outages.has_long_stall:
+            self._gpus.restart(self._cluster_clock.now_ms())
         commands = [
             *self._due_ticks(),
+            *self._gpus.due_ends(self._engine.state, self._cluster_clock.now_ms()),
             *self._rules.due_switches(self._engine.state),
             *self._scan_fleet(),
             *self._scan_series(),

@@ -22,6 +22,7 @@ from raftalloc.core.model.events import (
     PREEMPTED,
     READY,
     RESERVATION_ENDED,
+    TERMINATED,
     Granted,
     Migrating,
     NodeStateChanged,
@@ -29,7 +30,13 @@ from raftalloc.core.model.events import (
     Queued,
     Refused,
 )
-from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW, FOR_GANG, FOR_NODE
+from raftalloc.core.model.events.preemption import (
+    FOR_CLOSED_WINDOW,
+    FOR_GANG,
+    FOR_IDLENESS,
+    FOR_NODE,
+    FOR_OPERATOR,
+)
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, Blocker, BlockerSets, Explanation
 from raftalloc.core.model.rejections import POOL_DEDICATED
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
@@ -190,10 +197,12 @@ def _explain_migration(
 
 
 def _explain_lost_place(state: State, event: Event) -> Decision | None:
-    """Explain a notice for a node that leaves service, or for a reservation that ends early."""
+    """Explain a notice that is for no other work and no exceeded limit."""
     causes = {
         FOR_NODE: (DRAINED, "it or a member of its gang must leave its node or provider"),
         FOR_GANG: (DRAINED, "a member of its gang lost its node or provider"),
+        FOR_IDLENESS: ("GPUS_IDLE", "its GPUs were idle for longer than its quota allows"),
+        FOR_OPERATOR: (TERMINATED, "an operator terminated it"),
         FOR_CLOSED_WINDOW: (RESERVATION_ENDED, "its reservation was cancelled or changed"),
     }
     if not isinstance(event, Preempting) or event.preemptor not in causes:

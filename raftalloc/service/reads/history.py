@@ -206,7 +206,8 @@ class HistoryQueries:
                         case Granted(allocation_id=found) if found == subject_id:
                             details = index, reason, ended_ms, max(0, replacement)
                             # The ID also names the rest of its request, which can be cancelled alone.
-                            terminated = terminated if reason == TERMINATED else None
+                            if terminated and not (reason == TERMINATED or terminated.deadline_ms):
+                                terminated = None
                             last = _with_final_values(item.event, resized, renewed)
                             return FinishedRequest(last, None, block.at_ms, *details, terminated)
                         case Queued(request_id=found) if found == subject_id and reason:

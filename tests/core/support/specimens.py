@@ -241,6 +241,7 @@ COMMANDS: tuple[Command, ...] = (
     ),
     throttle.SetRateLimit("llm", "", RATE_LIMIT, digest="00ff"),
     reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, changed_id=9),
+    commands.Terminate(7, "idle", grace_ms=300_000, is_idle=True),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -451,6 +452,7 @@ EVENTS: tuple[Event, ...] = (
     ),
     throttle_events.RateDrawn("llm", "h", "local", 1, 9000, probe_until_ms=8000, held_rate=True),
     events.Migrating(7, 9, 0, "agent_7", "audit", "n1", for_drain=True, undo_ms=1_800_000_300_000),
+    events.Terminated(7, "", "idle", "a_1", "w", "n1", 1_800_000_300_000),
 )  # fmt: skip
 
 

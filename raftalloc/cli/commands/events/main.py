@@ -78,12 +78,15 @@ EVENT_LABELS = {
 }
 """Descriptions of event types whose names are unclear. The name is printed too, for `--type`."""
 TAIL_EVENTS = 10
+TAIL_FIRST_ENTRIES = 4
 TAIL_BACK_ENTRIES = 20_000
 """Maximum number of entries `tail` scans backwards. An idle cluster mostly logs ticks, which have
 no events.
 """
 READ_EVENTS = 100
 PAGE_ENTRIES = 500
+PAGE_EVENTS = 1_000
+"""Ends a page early unless more events are wanted, because one entry can have thousands."""
 
 
 @app.command("tail")
@@ -134,30 +137,25 @@ async def _read_latest(
     head = bounds.head_index
     lowest = max(bounds.lowest_index, head + 1 - TAIL_BACK_ENTRIES, 1)
     events: list[events_pb2.Event] = []
-    begin = head + 1
-    while len(events) < count and begin > lowest:
-        end = begin
-        begin = max(begin - PAGE_ENTRIES, lowest)
-        between = await _read_range(client, begin, end, event_filter)
-        events = [event for event in between if event.type not in hidden] + events
-    return events[max(len(events) - count, 0) :], head + 1
-
-
-async def _read_range(
-    client: Client, begin: int, end: int, event_filter: events_pb2.EventFilter
-) -> list[events_pb2.Event]:
-    """Return the events of the log entries in `[begin, end)`."""
-    events: list[events_pb2.Event] = []
-    while begin < end:
+    end = head + 1
+    width = TAIL_FIRST_ENTRIES
+    while len(events) < count and end > lowest:
+        begin = max(end - width, lowest)
         request = events_pb2.ReadRequest(
-            from_index=begin, page_size=end - begin, filter=event_filter
+            from_index=begin,
+            page_size=end - begin,
+            filter=event_filter,
+            events_max=max(count, PAGE_EVENTS),
         )
-        response = await client.events.read(request)
-        events += response.events
-        if response.next_index <= begin:
-            break
-        begin = response.next_index
-    return [event for event in events if event.index < end]
+        page = await client.events.read(request)
+        if begin < page.next_index < end:
+            # The log is read forwards, so this full page lacks the latest events of the range.
+            width = max((end - page.next_index) // 2, 1)
+            continue
+        events[:0] = [each for each in page.events if each.index < end and each.type not in hidden]
+        end = begin
+        width = min(2 * width, PAGE_ENTRIES)
+    return events[max(len(events) - count, 0) :], head + 1
 
 
 @app.command("read")
@@ -186,7 +184,10 @@ def read(
         shown = 0
         while True:
             page = events_pb2.ReadRequest(
-                from_index=index, page_size=PAGE_ENTRIES, filter=event_filter
+                from_index=index,
+                page_size=PAGE_ENTRIES,
+                filter=event_filter,
+                events_max=max(limit, PAGE_EVENTS) if limit else 0,
             )
             response = await client.events.read(page)
             for event in response.events:
@@ -324,7 +325,7 @@ def format_details(event: events_pb2.Event) -> str:
     if event.type == "Detached" and detail.get("is_ending"):
         parts.append("for the grace period")
     if event.type == "Terminated":
-        parts.append(f"(by {detail['principal']})")
+        parts += [f"(by {detail['principal']})"] if detail["principal"] else []
     if event.type == "NodeContactChanged":
         parts.append("lost" if detail["lost"] else "returned")
     if event.type == "RulesSwitched":

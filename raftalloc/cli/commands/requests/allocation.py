@@ -269,6 +269,10 @@ def list_allocations(
     state: Annotated[
         State, typer.Option(case_sensitive=False, help="Filter by state.")
     ] = State.ANY,
+    idle: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Only those whose GPUs have been idle this long."),
+    ] = None,
     limit: Annotated[
         int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
     ] = LIST_ROWS,
@@ -283,6 +287,7 @@ def list_allocations(
         node_id=node,
         request_id=request_id,
         state=state.message,
+        gpu_idle_ms=0 if idle is None else max(arguments.parse_duration(idle, field="idle"), 1),
     )
     show_list(connection, request, limit)
 
@@ -313,7 +318,13 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
     def print_text() -> None:
         with_age = at_ms is None or sys.stdout.isatty()  # A pipe keeps its set of columns.
         output.print_table(
-            allocation_table(response.allocations, cards, with_age=with_age, at_ms=at_ms)
+            allocation_table(
+                response.allocations,
+                cards,
+                with_age=with_age,
+                with_idle=bool(request.gpu_idle_ms),
+                at_ms=at_ms,
+            )
         )
         if response.next_page_after:
             output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
@@ -410,16 +421,29 @@ def terminate(
         bool,
         typer.Option("--pending-only", help="Cancel only the members that have not started."),
     ] = False,
+    grace: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION", help="Give an allocation a preemption notice and this much time."
+        ),
+    ] = None,
 ) -> None:
-    """End any owner's allocation, request or reservation at once. Requires the operator role."""
+    """End any owner's allocation, request or reservation. Requires the operator role.
+
+    It ends at once, unless --grace gives its holder time to save its work.
+    """
     request = allocator_pb2.TerminateRequest(
-        allocation_id=allocation_id, reason=reason, pending_only=pending_only
+        allocation_id=allocation_id,
+        reason=reason,
+        pending_only=pending_only,
+        grace_ms=arguments.parse_duration(grace, field="grace"),
     )
     response = connection.call(lambda client: client.allocator.terminate(request))
+    outcome = "is terminated"
+    if response.deadline_ms:
+        outcome = f"has a notice, and ends by {output.format_second(response.deadline_ms)}"
     note = f"index {response.index}"
-    connection.show(
-        response, lambda: output.print_line(f"{allocation_id} is terminated", note=note)
-    )
+    connection.show(response, lambda: output.print_line(f"{allocation_id} {outcome}", note=note))
 
 
 @app.command("cancel")

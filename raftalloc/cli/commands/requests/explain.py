@@ -82,7 +82,7 @@ def explain(
     show_explanation(connection, request)
 
 
-_EARLY_ENDS = ("DRAINED", "RESERVATION_ENDED")
+_EARLY_ENDS = ("DRAINED", "RESERVATION_ENDED", "GPUS_IDLE", "TERMINATED")
 
 
 def show_explanation(connection: Connection, request: allocator_pb2.ExplainRequest) -> None:

@@ -27,6 +27,7 @@ def allocation_table(
     cards: CardNames | None = None,
     *,
     with_age: bool = False,
+    with_idle: bool = False,
     at_ms: int | None = None,
 ) -> Table:
     """Build a table with one row per allocation or pending request.
@@ -38,6 +39,8 @@ def allocation_table(
         optional["CARDS"] = [format_cards(allocation, cards) for allocation in allocations]
     if with_age or "AGE" in optional:
         optional["AGE"] = [format_age(allocation, at_ms) for allocation in allocations]
+    if with_idle:
+        optional["IDLE"] = [_format_idle(allocation) for allocation in allocations]
     rows = (
         (
             str(allocation.id),
@@ -66,6 +69,13 @@ def allocation_table(
         *optional,
     )
     return output.table("", columns, rows, _OPTIONAL_COLUMNS)
+
+
+def _format_idle(allocation: types_pb2.Allocation) -> str:
+    if allocation.HasField("gpu_idle_ms"):
+        return output.format_duration(allocation.gpu_idle_ms) if allocation.gpu_idle_ms else "no"
+    is_live = allocation.state != types_pb2.Allocation.STATE_ENDED
+    return "not measured" if allocation.devices and is_live else ""
 
 
 def _format_end(allocation: types_pb2.Allocation, *, is_past_state: bool) -> str:
@@ -119,6 +129,7 @@ def print_allocation(allocation: types_pb2.Allocation) -> None:
         ("resources", output.format_amounts(allocation.resources)),
         ("where", format_placement(allocation)),
         ("devices", " ".join(str(number) for number in allocation.devices)),
+        ("GPUs idle", _format_idle(allocation)),
         ("fencing token", str(allocation.fencing_token or "")),
         ("waiting since", output.format_brief_time(allocation.queued_ms)),
         ("members waiting", str(allocation.waiting_count or "")),

@@ -185,15 +185,16 @@ class Detached:
 
 @dataclass(frozen=True, slots=True)
 class Terminated:
-    """An operator terminated an allocation. Its `Ended` event follows.
+    """An operator or a GPU idle timeout terminated an allocation. Its `Ended` event or its notice follows.
 
     Attributes:
         allocation_id: The allocation.
-        principal: The operator.
-        reason: The operator's explanation.
+        principal: The operator, or empty for idleness.
+        reason: The explanation.
         agent_id: Owning agent.
         workflow_id: Owning workflow.
         node_id: The allocation's node.
+        deadline_ms: The end of its grace period, or 0 if it ends at once.
     """
 
     allocation_id: int
@@ -202,6 +203,7 @@ class Terminated:
     agent_id: str
     workflow_id: str
     node_id: str
+    deadline_ms: int = 0
 
 
 @fast_init

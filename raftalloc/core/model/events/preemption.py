@@ -11,6 +11,12 @@ FOR_CLOSED_WINDOW: Final = FOR_NODE - 1
 """The preemptor of work whose reservation was cancelled or shortened."""
 FOR_GANG: Final = FOR_NODE - 2
 """The preemptor of the rest of a gang that lost a node, and is requeued as a whole."""
+FOR_IDLENESS: Final = FOR_NODE - 3
+"""The preemptor of work whose GPUs have exceeded its quota's idle timeout."""
+FOR_OPERATOR: Final = FOR_NODE - 4
+"""The preemptor of work that an operator terminates with a grace period."""
+FINAL_PREEMPTORS: Final = (FOR_IDLENESS, FOR_OPERATOR)
+"""Their victims are neither spared nor requeued."""
 
 
 def is_budget_preemptor(preemptor: int) -> bool:
@@ -38,8 +44,8 @@ class Preempting:
     Attributes:
         allocation_id: The victim.
         preemptor: ID of the preempting request, reservation, pool eviction or migration claim; 0 for
-            an exceeded quota, negative for an exhausted budget, a node that leaves service or a
-            reservation that ends early.
+            an exceeded quota, negative for an exhausted budget, a node that leaves service, a
+            reservation that ends early, idle GPUs or a termination.
         deadline_ms: Time when the victim ends, unless it is released or spared first.
         agent_id: The victim's agent.
         workflow_id: The victim's workflow.

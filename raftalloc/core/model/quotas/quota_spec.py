@@ -44,6 +44,8 @@ BUDGETS_MAX: Final = 16
 NO_WORKFLOW: Final = "(none)"
 """The name under which all work without a workflow shares a workflow budget."""
 WORKFLOWS_LISTED_MAX: Final = 100
+IDLE_TIMEOUT_MS_MIN: Final = 60_000
+"""A shorter GPU idle timeout would span too few reports."""
 SECOND_MS: Final = 1000
 
 
@@ -107,6 +109,7 @@ class QuotaSpec:
         nested_agent_limits: The per-agent limits apply beside the inherited ones, not instead.
         default_duration_ms: The duration of a request that names none; see `quota.durations`.
         max_duration_ms: The longest duration that may be requested; 0 means unlimited.
+        gpu_idle_timeout_ms: How long work may leave its GPUs idle; 0 inherits the parent's.
     """
 
     nominal: Vector = ()
@@ -128,6 +131,7 @@ class QuotaSpec:
     nested_agent_limits: bool = False
     default_duration_ms: int = 0
     max_duration_ms: int = 0
+    gpu_idle_timeout_ms: int = 0
 
     @property
     def kinds(self) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
 import { allocationLink, allocationUrl, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
-import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, workflowLink } from "../widgets/requests.js";
+import { agentLink, demand, explanationView, findEnd, job, nodeFilters, outcome, workflowLink, gpuIdle } from "../widgets/requests.js";
 
 // A wait without a limit is stored as ten years.
 const ENDLESS_WAIT = 9 * 366 * DAY;
@@ -105,6 +105,7 @@ function details(allocation) {
     ...requestFacts(allocation),
     ["Node", nodeLink(node_id)],
     ["GPU device numbers", devices.join(", ")],
+    ["GPUs idle", gpuIdle(allocation)],
     ["Providers", providers.length > 0 && h("span.chips", providers.map(nodeLink))],
     ["Reservation", reservation_id && link("reservations", { q: reservation_id }, String(reservation_id))],
     ["Queue position", allocation.position],

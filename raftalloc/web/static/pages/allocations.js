@@ -1,5 +1,5 @@
 import { isScoped } from "../access.js";
-import { count, time } from "../format.js";
+import { MINUTE, count, time } from "../format.js";
 import { periodAt, query, queryAt } from "../store.js";
 import { filterBox, filterChip, filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
 import { empty, loaded, notes, panel } from "../widgets/layout.js";
@@ -9,7 +9,7 @@ import { workTable } from "./workflow.js";
 
 const PAGE_SIZE = 50;
 const EXACT_FILTERS = { agent_id: "Agent", workflow_id: "Workflow", agent_type: "Agent type" };
-const STATES = [["", "Live and waiting"], ["live", "Live"], ["waiting", "Waiting"], ["ended", "Ended"]];
+const STATES = [["", "Live and waiting"], ["live", "Live"], ["idle", "GPUs idle for 10 minutes"], ["waiting", "Waiting"], ["ended", "Ended"]];
 
 export default {
   title: "Allocations",
@@ -36,7 +36,8 @@ export default {
 };
 
 function current(filters, state, page_after) {
-  const args = { ...filters, ...(state && { state: `STATE_${state.toUpperCase()}` }) };
+  const selection = state === "idle" ? { gpu_idle_ms: 10 * MINUTE } : state && { state: `STATE_${state.toUpperCase()}` };
+  const args = { ...filters, ...selection };
   const nothing = Object.keys(args).length
     ? empty("Nothing live or waiting matches. Choose the state Ended for past work.")
     : empty(isScoped() ? "You have no allocations." : "Nothing is allocated.", "raftalloc submit cpu=1 memory=512Mi --duration 10m");

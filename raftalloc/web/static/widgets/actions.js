@@ -23,6 +23,8 @@ export function actionButton(label, reason, onclick) {
 const confirmButton = (label, reason, options) => actionButton(label, reason, () => confirmAction(options));
 
 const reasonField = field("Reason", textInput({ name: "reason", required: true, maxlength: 256 }), "Recorded in the audit log.");
+const GRACES = [["0", "None"], ["30000", "30 seconds"], ["300000", "5 minutes"], ["1800000", "30 minutes"]];
+const graceField = field("Grace period", h("select", { name: "grace_ms" }, GRACES.map(([value, text]) => h("option", { key: value, value }, text))), "Time for its holder to save its work.");
 
 const instant = (ms) => `${time(ms)} (${relative(ms)})`;
 const atOnce = (subject) => h("strong", `${subject} at once, at ${time(Date.now())}.`);
@@ -124,13 +126,13 @@ export function allocationAction(allocation) {
   if (state !== "WAITING") {
     return confirmButton("End", asOperator(), {
       title: `End allocation ${id}?`,
-      body: [holding, h("p", "Its resources are freed, and its holder loses them."), reasonField],
-      effect: () => atOnce("It ends"),
+      body: [holding, h("p", "Its resources are freed, and its holder loses them."), reasonField, graceField],
+      effect: ({ grace_ms }) => (Number(grace_ms) ? h("strong", `Its holder gets a notice, and it ends by ${instant(Date.now() + Number(grace_ms))}.`) : atOnce("It ends")),
       verb: "End allocation",
       danger: true,
       action: "terminate",
       args: { allocation_id: id },
-      done: () => `Allocation ${id} has ended.`,
+      done: ({ deadline_ms }) => `Allocation ${id} ${deadline_ms ? `ends by ${time(deadline_ms)}` : "has ended"}.`,
     });
   }
   const isOwn = query("identity").data?.principal === allocation.principal;

@@ -61,7 +61,7 @@ export async function perform(action, args, describe) {
 /**
  * Asks for confirmation, then sends `args` and the values of the fields in `body`.
  *
- * `effect` says what will happen and when, and is redrawn as time passes. With `preview`, the server
+ * `effect` says, given those values, what will happen and when, and is redrawn as time passes. With `preview`, the server
  * first resolves the fields: `preview.action` answers, `effect` shows the answer, and `preview.toArgs`
  * picks from it what is sent in their place.
  */
@@ -94,8 +94,10 @@ export function confirmAction({ title, body, verb, action, args, done, effect, p
 
   const show = () => {
     const confirm = h("button", { class: danger ? "danger" : "primary", disabled: !isReady() }, verb);
-    const outcome = effect && (!preview || resolved) && h("div.verdict.warn.effect", effect(resolved));
-    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview && resolve);
+    const form = dialog.querySelector("form");
+    const inputs = preview ? resolved : form ? formValues(form) : {};
+    const outcome = effect && inputs && h("div.verdict.warn.effect", effect(inputs));
+    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview ? resolve : effect && show);
   };
 
   show();

@@ -84,6 +84,7 @@ function fields(name, kinds, values) {
       field("Allocations per agent", input("agent_allocations_max")),
       field("Default duration", input("default_duration", { placeholder: "such as 1h" })),
       field("Maximum duration", input("max_duration", { placeholder: "such as 4h" })),
+      field("GPU idle timeout", input("gpu_idle_timeout", { placeholder: "such as 30m" })),
     ),
   );
 }

@@ -103,6 +103,13 @@ export function findEnd({ preempt_ms, migrate_ms, ends_ms, outage }) {
   return [endMs < Infinity ? endMs : 0, null];
 }
 
+/** Says how long an allocation's GPUs have been idle. It is empty if it holds none. */
+export function gpuIdle({ devices, state, gpu_idle_ms }) {
+  if (!devices.length || state === "ENDED") return "";
+  if (gpu_idle_ms == null) return muted("not measured");
+  return gpu_idle_ms ? duration(Math.max(gpu_idle_ms, 1000)) : "no";
+}
+
 export function allocationTable(allocations, { ofNode = false } = {}) {
   const end = (row) => {
     const [endMs, outage] = findEnd(row);
@@ -115,6 +122,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
     ["Quota", (row) => quotaLink(row.agent_type)],
     ["Resources", demand],
     !ofNode && ["Node", (row) => nodeLink(row.node_id) || muted("–")],
+    allocations.some(gpuIdle) && ["GPUs idle", gpuIdle],
     ["Started", (row) => moment(row.granted_ms)],
     ["Ends", end],
     ["", allocationAction, "actions"],

@@ -1,0 +1,64 @@
+"""Keep the nodes' reports of idle GPUs in the leader's memory, and end work that exceeds a timeout.
+
+Each reporter counts how long its cards have been idle, so no report is logged, and a new leader knows
+everything again after one round. The leader never extrapolates: without reports, no time passes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from raftalloc.core.model.commands import Terminate
+from raftalloc.core.query.idle_gpus import UNKNOWN, CardReadings, find_overdue
+from raftalloc.values.times import format_duration
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.state.root import State
+
+REPORT_TTL_MS: Final = 30_000
+SCAN_INTERVAL_MS: Final = 5_000
+RESUME_MS: Final = 30_000
+"""How long work gets after an election or a stall, which may itself have kept the work waiting."""
+
+
+class GpuActivity:
+    """The latest report of each fleet row. Times are those of the cluster clock."""
+
+    def __init__(self) -> None:
+        self._idle_ms: Column = np.zeros((0, 0), np.int64)
+        self._at_ms: Column = np.zeros(0, np.int64)
+        self._next_scan_ms = 0
+
+    def restart(self, now_ms: int) -> None:
+        """Forget all reports after an election or a stall."""
+        self._at_ms[:] = 0
+        self._next_scan_ms = now_ms + RESUME_MS
+
+    def record(self, row: int, idle_ms: Sequence[int], now_ms: int) -> None:
+        rows, width = self._idle_ms.shape
+        if row >= rows or len(idle_ms) > width:
+            more_rows = 2 * row + 1 - rows if row >= rows else 0
+            padding = (0, more_rows), (0, max(len(idle_ms) - width, 0))
+            self._idle_ms = np.pad(self._idle_ms, padding, constant_values=UNKNOWN)
+            self._at_ms = np.pad(self._at_ms, (0, more_rows))
+        self._idle_ms[row] = [*idle_ms, *[UNKNOWN] * (width - len(idle_ms))]
+        self._at_ms[row] = now_ms
+
+    def readings(self, now_ms: int) -> CardReadings:
+        return CardReadings(self._idle_ms, self._at_ms * (self._at_ms > now_ms - REPORT_TTL_MS))
+
+    def due_ends(self, state: State, now_ms: int) -> list[Terminate]:
+        """Return the notices for idle work, at most once in each `SCAN_INTERVAL_MS`."""
+        if now_ms < self._next_scan_ms:
+            return []
+        self._next_scan_ms = now_ms + SCAN_INTERVAL_MS
+        overdue = find_overdue(state, self.readings(now_ms))
+        return [
+            Terminate(each, f"its GPUs were idle for {format_duration(timeout_ms)}", is_idle=True)
+            for each, timeout_ms in overdue.items()
+        ]

@@ -1,0 +1,112 @@
+"""The leader's view of idle GPUs, and the work that it ends for them."""
+
+import numpy as np
+import pytest
+
+from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
+from raftalloc.core.query.idle_gpus import UNKNOWN, idle_times
+from raftalloc.service.leader.gpu_activity import GpuActivity
+from tests.core.support.commands import allocate, node, quota, quota_with, vector
+from tests.core.support.harness import HOUR, MINUTE, Harness
+from tests.service.leader.ticking_replica import TickingReplica
+
+LAB = quota_with("lab", gpu_idle_timeout_ms=MINUTE), quota("a", "lab")
+
+
+class Lab:
+    """Two nodes with two cards each, an hour after some requests were granted."""
+
+    def __init__(self, *commands, age_ms=HOUR):
+        self.harness = Harness(*(node(name, ("T4", "T4"), cpu=1000) for name in "xy"), *LAB)
+        self.harness.submit(*commands)
+        self.state = self.harness.state
+        self.now_ms = self.state.now_ms + age_ms
+        self.activity = GpuActivity()
+
+    def report(self, **cards_by_node):
+        for name, cards in cards_by_node.items():
+            self.activity.record(self.state.fleet.row(name), cards, self.now_ms)
+
+    def idle_ms(self, allocation_id=1):
+        rows = np.array([self.state.allocations.row(allocation_id)])
+        return idle_times(self.state, self.activity.readings(self.now_ms), rows).item()
+
+    def ending(self):
+        return [each.allocation_id for each in self.activity.due_ends(self.state, self.now_ms)]
+
+
+@pytest.mark.parametrize(
+    ("cards", "idle_ms"),
+    [
+        ([2 * MINUTE, MINUTE], MINUTE),
+        ([2 * MINUTE, 30_000], 30_000),
+        ([2 * MINUTE, 0], 0),
+        ([2 * MINUTE, UNKNOWN], UNKNOWN),
+        ([2 * MINUTE], UNKNOWN),
+        ([0, UNKNOWN], 0),
+    ],
+)
+def test_allocation_is_as_idle_as_its_least_idle_card(cards, idle_ms):
+    lab = Lab(allocate(gpu=2000))
+    lab.report(x=cards)
+    assert lab.idle_ms() == idle_ms
+    assert lab.ending() == [1] * (idle_ms >= MINUTE)
+
+
+def test_time_before_the_grant_does_not_count():
+    lab = Lab(allocate(gpu=1000), age_ms=59_000)
+    lab.report(x=[HOUR, HOUR])
+    lab.now_ms += 20_000
+    assert lab.idle_ms() == 59_000
+    assert not lab.ending()
+
+
+def test_shared_card_and_silent_reporter_are_unknown():
+    lab = Lab(allocate(gpu=500), allocate(gpu=1000))
+    lab.report(x=[HOUR, HOUR])
+    assert (lab.idle_ms(1), lab.idle_ms(2)) == (UNKNOWN, HOUR)
+    lab.now_ms += 30_000
+    assert lab.idle_ms(2) == UNKNOWN
+    assert not lab.ending()
+
+
+@pytest.mark.parametrize(("other", "ends"), [(HOUR, True), (0, False), (UNKNOWN, False)])
+def test_gang_ends_as_a_whole_only_if_all_its_cards_are_idle(other, ends):
+    head = PlacementSpec(roles=(GangRole(1, vector({"cpu": 1000})),))
+    lab = Lab(allocate(gpu=2000, count=3, gang=True, terms=head))
+    lab.report(x=[HOUR, HOUR], y=[HOUR, other])
+    assert lab.idle_ms() == other
+    assert sorted(lab.ending()) == [1, 2, 3] * ends
+
+
+def test_nearest_timeout_applies_and_protected_work_is_only_listed():
+    patient = quota_with("patient", gpu_idle_timeout_ms=2 * HOUR)
+    lab = Lab(
+        patient,
+        quota("patient", "lab"),
+        *(allocate(team, gpu=1000) for team in ("a", "patient", "other")),
+        allocate(gpu=1000, protected=True),
+    )
+    lab.report(x=[HOUR, HOUR], y=[HOUR, HOUR])
+    assert [lab.idle_ms(each) for each in (1, 2, 3, 4)] == [HOUR] * 4
+    assert lab.ending() == [1]
+
+
+def test_leader_logs_no_report_and_lets_work_resume_after_an_election(run):
+    async def scenario():
+        replica = await TickingReplica().open()
+        await replica.submit(node("x", ("T4",), static=True), *LAB, allocate(gpu=1000))
+        await replica.clock.advance(70, step=0.5)
+        replica.consensus.follow("r2")
+        await replica.clock.advance(1)
+        replica.consensus.lead()
+        await replica.clock.advance(2, step=0.1)
+        entries = len(replica.applied)
+        for seconds in range(0, 40, 5):
+            assert (len(replica.applied) > entries) == (seconds > 30), seconds
+            replica.ticker.record_idle_gpus({"x": [HOUR]})
+            await replica.clock.advance(5 if seconds != 25 else 2, step=0.5)
+        assert ["Terminate"] in replica.commands
+        await replica.close()
+
+    run(scenario())
