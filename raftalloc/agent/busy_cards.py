@@ -1,19 +1,19 @@
-"""Report the busy GPUs of a machine that has no node agent. This registers nothing and reports no load."""
+"""Report the busy and idle GPUs of a machine that has no node agent. This reports no other load."""
 
 from __future__ import annotations
 
-import asyncio
 import math
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.devices import devices_in_use
 from raftalloc.agent.offer import find_own_node_id
 from raftalloc.agent.registration import find_node
-from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.rpc.timers import loop_time
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftalloc.agent.card_monitor import CardMonitor
     from raftalloc.client.client import Client
 
 SEARCH_INTERVAL_S: Final = 60.0
@@ -23,28 +23,28 @@ AGENT_DELAY_S: Final = 20.0
 
 
 class BusyCardReporter:
-    """Keeps the busy marks of this machine's node up to date.
+    """Keeps the busy marks and idle times of this machine's node up to date.
 
     Attributes:
         node_id: The node that had this machine's GPUs at the last report, or "".
     """
 
-    def __init__(self) -> None:
+    def __init__(self, monitor: CardMonitor) -> None:
+        self._monitor = monitor
         self.node_id = ""
         self._next_search_at = -math.inf
         self._outdated_since = math.inf
 
     async def report(self, client: Client) -> None:
-        """Measure the cards, and report them if the cluster needs that. Call this every few seconds."""
+        """Send the monitor's latest readings, unless an agent does. Call this every few seconds."""
         node = await self._find_node(client)
         self.node_id = node.node_id if node and node.devices else ""
         # A report is also a heartbeat, which would hide the failure of an agent that the node depends on.
         if node is None or not (node.devices and node.static):
             return
-        busy = await asyncio.to_thread(devices_in_use, list_cards(node))
-        if self._is_report_due(node, busy):
-            request = fleet_pb2.HeartbeatRequest(node_ids=[node.node_id])
-            request.measured.add(node_id=node.node_id, busy_devices=busy)
+        use = self._monitor.describe(node)
+        if self._is_report_due(node, use.busy_devices):
+            request = fleet_pb2.HeartbeatRequest(node_ids=[node.node_id], measured=[use])
             await client.fleet.heartbeat(request)
 
     async def _find_node(self, client: Client) -> fleet_pb2.Node | None:
@@ -54,14 +54,12 @@ class BusyCardReporter:
             self._next_search_at = loop_time() + SEARCH_INTERVAL_S
         return await find_node(client, node_id) if node_id else None
 
-    def _is_report_due(self, node: fleet_pb2.Node, busy: list[int]) -> bool:
+    def _is_report_due(self, node: fleet_pb2.Node, busy: Collection[int]) -> bool:
         is_outdated = any(
             device.busy != (number in busy)
             for number, device in enumerate(node.devices)
             if not device.used
         )
         self._outdated_since = min(self._outdated_since, loop_time()) if is_outdated else math.inf
-        if node.measured:
-            # A report would erase the load that an agent or a program has sent, so wait until that is gone.
-            return loop_time() - self._outdated_since >= AGENT_DELAY_S
-        return is_outdated or any(device.busy for device in node.devices)  # Marks expire.
+        # A report would erase the load that an agent or a program has sent, so wait until that is gone.
+        return not node.measured or loop_time() - self._outdated_since >= AGENT_DELAY_S

@@ -2,14 +2,17 @@
 
 NVML does not enumerate GPUs that the driver excludes. A GPU in MIG mode cannot run work itself, so
 its instances are offered instead. The tests use a fake NVML, not hardware.
+
+Without persistence mode, opening a card takes seconds. Never call the driver on an event loop.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import time
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 import pynvml
@@ -23,13 +26,15 @@ from raftalloc.api.gpu_cards import (
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from raftalloc.api.gpu_cards import GpuCard
 
 UNKNOWN_MODEL: Final = "nvidia"
 BUSY_PERCENT: Final = 10
 """A GPU is in use from this share of its time or memory. An idle driver and a desktop need less."""
+START_UP_S: Final = 3.0
+"""The time allowed for the driver to initialize a card with ECC, during which utilization reads high."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +45,7 @@ class Gpu:
         index: The number shown by nvidia-smi, or `GPU:INSTANCE` for a MIG instance.
         busy_percent: Share of the driver's last sample period in which a kernel ran.
         process_ids: The processes that have a compute context on it.
+        samples: The driver's buffer of `busy_percent` values, by their time in microseconds.
     """
 
     index: str
@@ -50,6 +56,7 @@ class Gpu:
     busy_percent: int | None
     memory_used_bytes: int = 0
     process_ids: frozenset[int] = frozenset()
+    samples: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def memory_gb(self) -> int:
@@ -62,15 +69,13 @@ class Gpu:
         return max(self.busy_percent or 0, memory_percent) >= BUSY_PERCENT
 
 
-def has_gpus() -> bool:
-    """Return whether the driver shows any GPU, whatever `CUDA_VISIBLE_DEVICES` allows."""
-    return bool(_all_gpus())
-
-
 def usable_gpus() -> list[Gpu]:
     """Return the devices that `CUDA_VISIBLE_DEVICES` allows, or none without a driver."""
-    gpus = _all_gpus()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return select_usable(_all_gpus(), os.environ.get("CUDA_VISIBLE_DEVICES"))
+
+
+def select_usable(gpus: list[Gpu], visible: str | None) -> list[Gpu]:
+    """Return the devices that a value of `CUDA_VISIBLE_DEVICES` allows."""
     return (gpus if visible is None else _select(gpus, visible))[:DEVICES_PER_NODE_MAX]
 
 
@@ -112,8 +117,10 @@ def card_numbers(cards: Sequence[GpuCard], visible: str) -> str:
 
     They differ from the node's own in a container that sees only some cards.
     """
-    numbers = {gpu.uuid: gpu.index for gpu in _all_gpus()} if cards else {}
     names = visible.split(",")
+    numbers = {gpu.uuid: gpu.index for gpu in _read_gpus([card.index for card in cards])}
+    if cards and not numbers.keys() >= set(names):
+        numbers = {gpu.uuid: gpu.index for gpu in _all_gpus()}
     return ",".join(numbers.get(name, card.index) for card, name in zip(cards, names, strict=False))
 
 
@@ -128,15 +135,21 @@ def _replace_hidden_cards(uuids: Sequence[str]) -> dict[str, str]:
     return dict(zip(hidden, spare, strict=False)) if len(spare) >= len(hidden) else {}
 
 
-def devices_in_use(cards: Iterable[GpuCard]) -> list[int]:
-    """Return the device numbers of this machine's registered cards that any process is using."""
-    in_use = {name for gpu in _all_gpus() if gpu.is_in_use for name in (gpu.index, gpu.uuid)}
-    return [number for number, card in enumerate(cards) if card.cuda_name in in_use]
+def measure_gpus(numbers: Collection[str] | None = None) -> list[Gpu]:
+    """Read the cards with these numbers, or all, and wait for any that the driver may be starting."""
+    with _open_cards(numbers) as handles:
+        cards = {index: list(_read_gpu(index, handle)) for index, handle in handles.items()}
+        starting = [index for index in cards if _may_be_starting(handles[index], cards[index])]
+        if starting:
+            time.sleep(START_UP_S)
+            cards |= {index: list(_read_gpu(index, handles[index])) for index in starting}
+        return [gpu for gpus in cards.values() for gpu in gpus]
 
 
-def busy_gpus(uuids: Sequence[str]) -> float | None:
+def busy_gpus(uuids: Sequence[str], numbers: Collection[str]) -> float | None:
     """Return the devices' total utilization in GPUs, or None unless all of them report it."""
-    busy = {gpu.uuid: gpu.busy_percent for gpu in _all_gpus() if gpu.busy_percent is not None}
+    gpus = measure_gpus(numbers)
+    busy = {gpu.uuid: gpu.busy_percent for gpu in gpus if gpu.busy_percent is not None}
     return sum(busy[uuid] for uuid in uuids) / 100 if busy.keys() >= set(uuids) else None
 
 
@@ -160,6 +173,8 @@ def other_cards_in_use(pids: Collection[int], visible: str) -> list[str]:
 
 def _select(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
     """Select by index or unique UUID prefix. As in CUDA, an invalid entry ends the list."""
+    last_number = max((_card_number(gpu.index) for gpu in gpus), key=int, default="0")
+    failed = set(map(str, range(int(last_number)))) - {_card_number(gpu.index) for gpu in gpus}
     selected: list[Gpu] = []
     for entry in map(str.strip, visible.split(",")):
         if entry.startswith(("GPU-", "MIG-")):
@@ -167,37 +182,54 @@ def _select(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
             if len(matches) > 1:
                 break
         else:
-            matches = [gpu for gpu in gpus if gpu.index.partition(":")[0] == entry]
-        if not matches:
+            matches = [gpu for gpu in gpus if _card_number(gpu.index) == entry]
+        if not matches and entry not in failed:
             break
         selected += [gpu for gpu in matches if gpu not in selected]
     return selected
 
 
+def _card_number(index: str) -> str:
+    """Return the number of a GPU, or of the GPU that has a MIG instance."""
+    return index.partition(":")[0]
+
+
 def _all_gpus() -> list[Gpu]:
-    with _nvml_session() as count:
-        return [gpu for index in range(count) for gpu in _read_gpu(index)]
+    return _read_gpus(None)
+
+
+def _read_gpus(numbers: Collection[str] | None) -> list[Gpu]:
+    with _open_cards(numbers) as handles:
+        return [gpu for index, handle in handles.items() for gpu in _read_gpu(index, handle)]
 
 
 @contextmanager
-def _nvml_session() -> Iterator[int]:
-    """Initialize NVML and yield the number of GPUs, which is 0 without a driver."""
+def _open_cards(numbers: Collection[str] | None) -> Iterator[dict[int, Any]]:
+    """Yield the handles of the accessible cards by index: those with these numbers, or all."""
     try:
         pynvml.nvmlInit()
     except pynvml.NVMLError:
-        yield 0
+        yield {}
         return
     try:
-        yield _query(pynvml.nvmlDeviceGetCount) or 0
+        handles = {
+            index: _query(pynvml.nvmlDeviceGetHandleByIndex, index)
+            for index in range(_query(pynvml.nvmlDeviceGetCount) or 0)
+            if numbers is None or str(index) in map(_card_number, numbers)
+        }
+        yield {index: handle for index, handle in handles.items() if handle is not None}
     finally:
         _query(pynvml.nvmlShutdown)
 
 
-def _read_gpu(index: int) -> Iterator[Gpu]:
-    """Yield the GPU at `index` or its MIG instances, or nothing if it is inaccessible."""
-    parent = _query(pynvml.nvmlDeviceGetHandleByIndex, index)
-    if parent is None:
-        return
+def _may_be_starting(handle: object, gpus: Sequence[Gpu]) -> bool:
+    """Return whether opening the card may explain its load. So may a process in another container."""
+    is_unexplained = any(gpu.busy_percent and not gpu.process_ids for gpu in gpus)
+    return is_unexplained and not _query(pynvml.nvmlDeviceGetPersistenceMode, handle)
+
+
+def _read_gpu(index: int, parent: object) -> Iterator[Gpu]:
+    """Yield the GPU or its MIG instances."""
     handles = {str(index): parent}
     mig_mode = _query(pynvml.nvmlDeviceGetMigMode, parent)
     if mig_mode and mig_mode[0] == pynvml.NVML_DEVICE_MIG_ENABLE:
@@ -209,7 +241,9 @@ def _read_gpu(index: int) -> Iterator[Gpu]:
         if handle is None or not (uuid := _query(pynvml.nvmlDeviceGetUUID, handle)):
             continue
         model = _query(pynvml.nvmlDeviceGetName, handle) or UNKNOWN_MODEL
+        # Version 1 counts the driver's reserved memory as used.
         memory = _query(pynvml.nvmlDeviceGetMemoryInfo, handle)
+        use = _query(pynvml.nvmlDeviceGetMemoryInfo, handle, pynvml.nvmlMemory_v2) or memory
         rates = _query(pynvml.nvmlDeviceGetUtilizationRates, handle)
         processes = _query(pynvml.nvmlDeviceGetComputeRunningProcesses, handle) or []
         yield Gpu(
@@ -219,9 +253,17 @@ def _read_gpu(index: int) -> Iterator[Gpu]:
             memory_bytes=None if memory is None else memory.total,
             compute_capability=_query(pynvml.nvmlDeviceGetCudaComputeCapability, parent),
             busy_percent=None if rates is None else rates.gpu,
-            memory_used_bytes=0 if memory is None else memory.used,
+            memory_used_bytes=0 if use is None else use.used,
             process_ids=frozenset(process.pid for process in processes),
+            samples=_read_samples(handle),
         )
+
+
+def _read_samples(handle: object) -> dict[int, int]:
+    buffer = _query(pynvml.nvmlDeviceGetSamples, handle, pynvml.NVML_GPU_UTILIZATION_SAMPLES, 0)
+    if buffer is None or buffer[0] != pynvml.NVML_VALUE_TYPE_UNSIGNED_INT:
+        return {}
+    return {each.timeStamp: each.sampleValue.uiVal for each in buffer[1] if each.timeStamp}
 
 
 def _query(function: Callable[..., Any], *arguments: object) -> Any:

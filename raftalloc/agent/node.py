@@ -12,15 +12,16 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.agent.devices import devices_in_use
+from raftalloc.agent.card_monitor import CardMonitor
 from raftalloc.agent.machine import Machine, discover
 from raftalloc.agent.registration import build_report, report_as_program
-from raftalloc.api.gpu_cards import list_cards
+from raftalloc.agent.threads import in_daemon_thread
 from raftalloc.api.machine_identity import HOSTNAME
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.core.model.resources.card_identity import INDICES_ATTRIBUTE, read_uuids
+from raftalloc.client.rpc.timers import loop_time
+from raftalloc.core.model.resources.card_identity import INDICES_ATTRIBUTE
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
@@ -33,6 +34,8 @@ RETRY_MARGIN_S: Final = 4.0
 """The part of the heartbeat timeout that is kept for retries."""
 INTERVAL_S_MIN: Final = 0.05
 DISCOVERY_INTERVAL_S: Final = 60.0
+CARD_REPORT_INTERVAL_S: Final = 12.0
+"""The most time between heartbeats that carry idle times, which the leader soon forgets."""
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +63,7 @@ class NodeAgent:
 
         `node_id` defaults to the hostname. `attributes` and `capacity` (canonical units) override
         discovered values. `sample_utilization`, normally `UtilizationMeter.sample`, supplies the
-        measurements sent with each heartbeat; None disables them.
+        measurements sent with each heartbeat; None disables them, and those of the GPUs.
         """
         self._client = client
         self._configured_id = check_name(node_id, field="node_id", optional=True)
@@ -81,6 +84,10 @@ class NodeAgent:
         self._interval_s = INTERVAL_S_MIN
         self._timeout_s = 0.0
         self._task: asyncio.Task[None] | None = None
+        self._discovery: asyncio.Future[Machine] | None = None
+        self._next_discovery_at = 0.0
+        self._cards = CardMonitor()
+        self._monitoring: asyncio.Task[None] | None = None
 
     @property
     def node_id(self) -> str:
@@ -100,7 +107,7 @@ class NodeAgent:
         if self._task is not None:
             raise InvalidRequest("NodeAgent", "is already started", "create a new NodeAgent")
         await self.register()
-        self._task = asyncio.create_task(self._heartbeat_loop(), name=f"node-agent-{self.node_id}")
+        self._task = asyncio.create_task(self._run(), name=f"node-agent-{self.node_id}")
 
     async def stop(self) -> None:
         """Stop sending heartbeats. The node stays registered."""
@@ -120,7 +127,10 @@ class NodeAgent:
 
     async def register(self) -> None:
         """Discover the machine's current capacity and register it."""
-        request = await self._discover()
+        await self._register(await in_daemon_thread(self._discover_machine))
+
+    async def _register(self, machine: Machine) -> None:
+        request = self._build_report(machine)
         if self._registration is not None:
             request.merge.previous.CopyFrom(self._registration.merge.discovered)
         is_program = self._source == fleet_pb2.NodeMerge.SOURCE_PROGRAM
@@ -143,6 +153,8 @@ class NodeAgent:
         self._node = response.node
         self._timeout_s = response.heartbeat_timeout_ms / 1000
         self._interval_s = heartbeat_interval(self._timeout_s)
+        if self._measures_cards:
+            self._interval_s = min(self._interval_s, CARD_REPORT_INTERVAL_S)
         _log.info("registered node %s with capacity %s", request.node_id, self._registered_capacity)
         self._log_kept_values(request, response.node)
 
@@ -172,8 +184,11 @@ class NodeAgent:
                 ", ".join(sorted(kept)),
             )
 
-    async def _discover(self) -> fleet_pb2.RegisterNodeRequest:
-        machine = await asyncio.to_thread(self._discover_machine)
+    @property
+    def _measures_cards(self) -> bool:
+        return self._sample_utilization is not None and bool(self._node.devices)
+
+    def _build_report(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
         return build_report(
             machine,
             self._source,
@@ -182,21 +197,29 @@ class NodeAgent:
             self._capacity,
         )
 
-    async def _heartbeat_loop(self) -> None:
+    async def _run(self) -> None:
         leave_trace()
+        try:
+            await self._heartbeat_loop()
+        finally:
+            for background in self._monitoring, self._discovery:
+                if background is not None:
+                    background.cancel()
+
+    async def _heartbeat_loop(self) -> None:
         loop = asyncio.get_running_loop()
-        next_discovery = loop.time() + DISCOVERY_INTERVAL_S
+        self._next_discovery_at = loop.time() + DISCOVERY_INTERVAL_S
         in_outage = False
         sent_at = loop.time()
         while self._timeout_s:  # A program has none on a node that another principal reports.
+            if self._measures_cards and self._monitoring is None:
+                self._monitoring = asyncio.create_task(self._cards.run())
             pause_s = min(self._interval_s, RETRY_MARGIN_S / 2) if in_outage else self._interval_s
             await asyncio.sleep(max(sent_at + pause_s - loop.time(), INTERVAL_S_MIN))
             sent_at = loop.time()
             try:
                 await self._heartbeat()
-                if loop.time() >= next_discovery:
-                    next_discovery = loop.time() + DISCOVERY_INTERVAL_S
-                    await self._register_if_changed()
+                await self._advance_discovery()
             except (Unavailable, OutcomeUnknown) as error:
                 if not in_outage:  # Log once per outage.
                     _log.warning("heartbeat for node %s failed: %s", self.node_id, error)
@@ -217,11 +240,13 @@ class NodeAgent:
             shares = await asyncio.to_thread(
                 self._sample_utilization, self._registered_capacity, now
             )
-            busy = []
+            use = fleet_pb2.NodeUse(node_id=self.node_id, shares=shares)
+            if self._cards.share is not None:
+                use.shares["gpu"] = round(self._cards.share)
             if INDICES_ATTRIBUTE in self._node.attributes:
-                busy = await asyncio.to_thread(devices_in_use, list_cards(self._node))
-            if shares or busy:
-                request.measured.add(node_id=self.node_id, shares=shares, busy_devices=busy)
+                use.MergeFrom(self._cards.describe(self._node))
+            if use.shares or use.idle_ms:
+                request.measured.append(use)
         timeout = max(self._timeout_s - self._interval_s, RETRY_MARGIN_S) / 2
         response = await self._client.fleet.heartbeat_in_background(
             request, ttl=self._timeout_s, timeout=timeout
@@ -230,27 +255,25 @@ class NodeAgent:
             _log.warning("node %s is no longer registered; registering again", self.node_id)
             await self.register()
 
-    async def _register_if_changed(self) -> None:
-        """Pick up changes such as added memory or a lowered cgroup limit."""
+    async def _advance_discovery(self) -> None:
+        """Start a discovery that is due, or use a finished one. Heartbeats never wait for the driver."""
+        if self._discovery is not None and self._discovery.done():
+            machine = self._discovery.result()
+            self._discovery = None
+            await self._register_if_changed(machine)
+        if self._discovery is None and loop_time() >= self._next_discovery_at:
+            self._next_discovery_at = loop_time() + DISCOVERY_INTERVAL_S
+            self._discovery = in_daemon_thread(self._discover_machine)
+
+    async def _register_if_changed(self, machine: Machine) -> None:
+        """Pick up changes such as added memory, a lowered cgroup limit or a failed card."""
         assert self._registration is not None, "the loop starts after the first registration"
         old = self._registration.merge.discovered
-        new = (await self._discover()).merge.discovered
-        if _renumbers_gpus(old.attributes, new.attributes):
-            _log.error(
-                "the GPUs of node %s changed; drain the node and restart its agent", self.node_id
-            )
-        elif new != old or self._notes:  # A card that was kept or left out may now be free.
+        new = self._build_report(machine).merge.discovered
+        if new != old or self._notes:  # A card that was kept or left out may now be free.
             try:
-                await self.register()
+                await self._register(machine)
             except Rejected as error:
                 # If a grant took a card first, the next round retries.
                 if error.field != "devices":
                     raise
-
-
-def _renumbers_gpus(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
-    """Return whether a device number, which allocations hold, would lose or change its GPU."""
-    before, after = (
-        ",".join(read_uuids(each)) or each.get(INDICES_ATTRIBUTE, "") for each in (old, new)
-    )
-    return bool(before) and not f"{after},".startswith(f"{before},")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.agent.machine import discover
+from raftalloc.agent.threads import in_daemon_thread
 from raftalloc.api.machine_identity import is_same_machine
 from raftalloc.api.node_values import to_merge_command
 from raftalloc.api.v1 import access_pb2, fleet_pb2
@@ -46,7 +47,7 @@ def build_report(
 
 async def register_this_machine(client: Client) -> str:
     """Register this machine as a node that sends no heartbeats, and return its ID."""
-    request = build_report(discover(), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
+    request = build_report(await in_daemon_thread(discover), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
     request.static = True
     response = await client.fleet.register_node(request)
     for note in response.notes:

@@ -4,10 +4,9 @@
     memory    total minus available memory, or the cgroup's working set if it has a limit
     disk      used space on the filesystem
     network   the busier direction across the registered interfaces
-    gpu       busy time of the usable GPUs, if all of them report it (MIG instances do not)
 
-CPU, network and GPU use are exponential moving averages over about `SMOOTHING_S`. Resources that
-cannot be measured are omitted.
+CPU and network use are exponential moving averages over about `SMOOTHING_S`. Resources that
+cannot be measured are omitted. `card_monitor` measures the GPUs.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import cgroups, host
-from raftalloc.agent.devices import usable_gpus
 from raftalloc.agent.machine import MIB, ROOT
 
 if TYPE_CHECKING:
@@ -34,7 +32,6 @@ class UtilizationMeter:
         self._disk_path = disk_path
         self._counters: dict[str, tuple[float, int]] = {}
         self._means: dict[str, float] = {}
-        self._gpu_sampled_at = 0.0
 
     def sample(self, capacity: Mapping[str, int], now: float) -> dict[str, int]:
         """Return utilization by resource kind, in thousandths of `capacity`.
@@ -49,13 +46,11 @@ class UtilizationMeter:
             "disk": disk.used // MIB if disk else None,
             "network": self._network_kbps(now),
         }
-        shares = {
+        return {
             kind: max(0, min(_PER_MILLE, round(_PER_MILLE * amount / capacity[kind])))
             for kind, amount in used.items()
             if amount is not None and capacity.get(kind, 0) > 0
         }
-        gpu_share = self._gpu_share(now)
-        return shares if gpu_share is None else {**shares, "gpu": gpu_share}
 
     def _update_rate(self, kind: str, counter: int | None, now: float) -> float | None:
         """Record a counter reading and return its smoothed increase per millisecond.
@@ -69,13 +64,9 @@ class UtilizationMeter:
         if previous is None or now <= previous[0] or counter < previous[1]:
             return self._means.get(kind)
         elapsed = now - previous[0]
-        return self._smooth(kind, (counter - previous[1]) / 1000 / elapsed, elapsed)
-
-    def _smooth(self, kind: str, latest: float, elapsed: float) -> float:
-        mean = self._means.get(kind, latest)
-        mean += (latest - mean) * min(1.0, elapsed / SMOOTHING_S)
-        self._means[kind] = mean
-        return mean
+        rate = (counter - previous[1]) / 1000 / elapsed
+        self._means[kind] = smooth(self._means.get(kind), rate, elapsed)
+        return self._means[kind]
 
     def _cpu_us(self) -> int | None:
         """Return the cumulative CPU time in microseconds."""
@@ -101,12 +92,7 @@ class UtilizationMeter:
         ]
         return max((rate for rate in rates if rate is not None), default=None)
 
-    def _gpu_share(self, now: float) -> int | None:
-        """Return the mean utilization of the GPUs in thousandths."""
-        gpus = usable_gpus()
-        percents = [gpu.busy_percent for gpu in gpus if gpu.busy_percent is not None]
-        if not gpus or len(percents) < len(gpus):
-            return None
-        elapsed = now - self._gpu_sampled_at
-        self._gpu_sampled_at = now
-        return round(self._smooth("gpu", 10 * sum(percents) / len(gpus), elapsed))
+
+def smooth(mean: float | None, latest: float, elapsed_s: float) -> float:
+    """Return the next value of an exponential moving average, which is None at first."""
+    return latest if mean is None else mean + (latest - mean) * min(1.0, elapsed_s / SMOOTHING_S)

@@ -1,8 +1,9 @@
-"""The process that reports busy GPUs to a cluster from `up`. Its argument is the cluster's directory."""
+"""The process that reports this machine's GPUs to a cluster from `up`. Its argument is the cluster's directory."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import sys
@@ -11,43 +12,70 @@ from pathlib import Path
 from typing import Final
 
 from raftalloc.agent.busy_cards import BusyCardReporter
-from raftalloc.agent.devices import has_gpus
+from raftalloc.agent.card_monitor import CardMonitor
+from raftalloc.agent.card_offer import CardOffer
+from raftalloc.agent.node import DISCOVERY_INTERVAL_S
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import RaftallocError
 
 INTERVAL_S: Final = 3.0
 _CALL_S: Final = 10.0
+_OFFER_FILE: Final = "offer.json"
 
 _log = logging.getLogger("raftalloc.cli.card_reporter")
 
 
+def record_offer(cluster: LocalCluster, node_id: str) -> None:
+    """Record a registration for the reporter, which a later `up` may start in another environment."""
+    offer = {"node_id": node_id, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}
+    (cluster.directory / _OFFER_FILE).write_text(json.dumps(offer))
+
+
+def _read_offer(directory: Path) -> CardOffer | None:
+    with suppress(OSError, ValueError, TypeError):
+        return CardOffer(**json.loads((directory / _OFFER_FILE).read_text()))
+    return None
+
+
 async def start_reporting(cluster: LocalCluster) -> None:
     """Send a first report, so that the very first job avoids busy cards, and start the process."""
-    reporter = BusyCardReporter()
+    monitor = CardMonitor()
+    await monitor.measure()
+    reporter = BusyCardReporter(monitor)
     with suppress(RaftallocError):  # The process tries again, and logs the error.
         async with cluster.client(timeout=_CALL_S) as client:
             await reporter.report(client)
     # The cards may be registered later. At boot, it is the driver that may come later.
     is_registered = bool(reporter.node_id)
-    if is_registered or await asyncio.to_thread(has_gpus):
+    if is_registered or monitor.gpus:
         cluster.start_card_reporter()
 
 
 async def _report_until_stopped(directory: Path) -> None:
-    reporter = BusyCardReporter()
+    monitor = CardMonitor()
+    reporter = BusyCardReporter(monitor)
+    offer = _read_offer(directory)
+    next_offer_at = loop_time() + DISCOVERY_INTERVAL_S
     has_failed = False
-    await asyncio.sleep(INTERVAL_S)
+    # An earlier report would clear the busy marks.
+    await asyncio.gather(monitor.measure(), asyncio.sleep(INTERVAL_S))
+    monitoring = asyncio.create_task(monitor.run())
     while cluster := _find_own_cluster(directory):
         try:
             # A new client each time follows renewed certificates.
             async with cluster.client(timeout=_CALL_S) as client:
                 await reporter.report(client)
+                if offer and loop_time() >= next_offer_at:
+                    next_offer_at = loop_time() + DISCOVERY_INTERVAL_S
+                    await offer.update(client, monitor.gpus)
             has_failed = False
         except RaftallocError as error:
             if not has_failed:  # Log once per outage.
-                _log.warning("cannot report busy GPUs: %s", error)
+                _log.warning("cannot report the GPUs: %s", error)
             has_failed = True
         await asyncio.sleep(INTERVAL_S)
+    monitoring.cancel()
 
 
 def _find_own_cluster(directory: Path) -> LocalCluster | None:

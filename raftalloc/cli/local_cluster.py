@@ -5,7 +5,8 @@ A cluster's directory contains:
     group.toml    generated configuration, unless the user supplied one
     run.json      configuration path and the processes, until `down`
     config-path   path of the user's configuration, for a later plain `up`
-    logs/n1.log   output of each replica, and of the reporter of busy GPUs
+    offer.json    the node from `up --register`, for the reporter of GPUs
+    logs/n1.log   output of each replica, and of that reporter
     data/n1/      replica data, with a generated configuration
     certs/        certificates, with a generated configuration
 

@@ -2,20 +2,25 @@
 
 import asyncio
 import os
+import threading
 from unittest.mock import patch
 
+import pynvml
 import pytest
 
 from raftalloc import SyncResourceManager
-from raftalloc.agent import busy_cards
+from raftalloc.agent import busy_cards, card_monitor
 from raftalloc.agent import node as node_agent
+from raftalloc.agent.card_offer import CardOffer
+from raftalloc.agent.devices import measure_gpus
 from raftalloc.agent.registration import register_this_machine
+from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1.fleet_pb2 import HeartbeatRequest, ListNodesRequest
 from raftalloc.client.handles.cards import CardReader
 from raftalloc.service.leader import heartbeats
 from tests.agent.fake_nvml import Card
 from tests.server.support.workers import forked_workers  # noqa: F401 - autouse
-from tools.support.waiting import WAIT_TIMEOUT_S
+from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 UUIDS = [f"GPU-{index:036}" for index in range(16)]
 
@@ -24,6 +29,7 @@ UUIDS = [f"GPU-{index:036}" for index in range(16)]
 def manager(cards, tmp_path, monkeypatch):
     cards[:] = map(Card, UUIDS)
     monkeypatch.setattr(node_agent, "heartbeat_interval", lambda _: 0.05)
+    monkeypatch.setattr(card_monitor, "PAUSE_S", 0.05)
     monkeypatch.setattr(heartbeats, "FLUSH_INTERVAL_SECONDS", 0.05)
     with SyncResourceManager(data_dir=tmp_path / "data") as manager:
         yield manager
@@ -99,16 +105,22 @@ def test_busy_card_is_granted_last_with_a_warning(manager, cards, caplog, monkey
     until_busy(manager, [False, False, False])
 
 
+def new_reporter():
+    return busy_cards.BusyCardReporter(card_monitor.CardMonitor())
+
+
 def sends_report(manager, reporter):
+    """Measure and report once, and return the report, if any."""
+    manager.run(reporter._monitor.measure())
     fleet = type(manager.client.fleet)
     with patch.object(fleet, "heartbeat", autospec=True, side_effect=fleet.heartbeat) as heartbeat:
         manager.run(reporter.report(manager.client))
-    return heartbeat.called
+    return heartbeat.called and heartbeat.call_args.args[1].measured[0]
 
 
 def test_reporter_marks_the_cards_of_a_machine_that_is_registered_later(manager, cards):
     cards[:] = [Card("GPU-a", busy=100), Card("GPU-b")]
-    reporter = busy_cards.BusyCardReporter()
+    reporter = new_reporter()
     assert not sends_report(manager, reporter)
     manager.run(register_this_machine(manager.client))
     assert sends_report(manager, reporter)
@@ -116,13 +128,13 @@ def test_reporter_marks_the_cards_of_a_machine_that_is_registered_later(manager,
     cards[0].busy = 0
     assert sends_report(manager, reporter)
     until_busy(manager, [False, False])
-    assert not sends_report(manager, reporter)
+    assert sends_report(manager, reporter).idle_ms[1] > 0
 
 
 def test_reporter_sends_no_heartbeat_for_a_node_that_depends_on_its_agent(manager, cards):
     cards[0].busy = 100
     manager.run(node_agent.NodeAgent(manager.client).register())
-    assert not sends_report(manager, busy_cards.BusyCardReporter())
+    assert not sends_report(manager, new_reporter())
 
 
 def test_reporter_replaces_an_agents_report_only_once_it_is_outdated(manager, cards, monkeypatch):
@@ -133,10 +145,82 @@ def test_reporter_replaces_an_agents_report_only_once_it_is_outdated(manager, ca
         manager.client.fleet.heartbeat(HeartbeatRequest(node_ids=[node_id], measured=[load]))
     )
     until_busy(manager, [True, False])
-    reporter = busy_cards.BusyCardReporter()
+    reporter = new_reporter()
     assert not sends_report(manager, reporter)
     cards[1].busy = 100
     assert not sends_report(manager, reporter)
     monkeypatch.setattr(busy_cards, "AGENT_DELAY_S", 0)
     assert sends_report(manager, reporter)
     until_busy(manager, [True, True])
+
+
+def read_node(manager):
+    (node,) = manager.run(manager.client.fleet.list_nodes(ListNodesRequest())).nodes
+    return node
+
+
+def offered(manager):
+    return [card.uuid for card in list_cards(read_node(manager))]
+
+
+def until_true(condition):
+    asyncio.run(until(condition))
+
+
+def test_agent_follows_the_driver_and_held_cards_keep_their_holders(manager, cards, monkeypatch):
+    monkeypatch.setattr(node_agent, "DISCOVERY_INTERVAL_S", 0)
+    del cards[3:]
+    manager.start_resource_tracking()
+    cards[0] = None
+    until_true(lambda: offered(manager) == UUIDS[1:3])
+    held = manager.acquire(gpu=1, agent_id="a")
+    cards.clear()
+    until_true(lambda: offered(manager) == UUIDS[1:2])
+    cards[:] = map(Card, UUIDS[:3])
+    until_true(lambda: len(offered(manager)) == 3)
+    assert manager.allocations_of("a")[0].gpus == held.gpus
+
+
+def test_heartbeats_go_on_while_the_driver_hangs(manager, cards, monkeypatch):
+    monkeypatch.setattr(node_agent, "DISCOVERY_INTERVAL_S", 0)
+    monkeypatch.setattr(card_monitor, "FRESH_S", 0.5)
+    cards[:] = [Card("GPU-a", busy=100), Card("GPU-b")]
+    fleet, reports, recovered = type(manager.client.fleet), [], threading.Event()
+    send = fleet.heartbeat_in_background
+
+    def record(self, request, **options):
+        reports.extend(request.measured)
+        return send(self, request, **options)
+
+    monkeypatch.setattr(fleet, "heartbeat_in_background", record)
+    manager.start_resource_tracking()
+    until_true(lambda: reports and reports[-1].idle_ms[1] > 0)
+    monkeypatch.setattr(pynvml, "nvmlInit", recovered.wait)
+    try:
+        until_true(lambda: reports[-1].idle_ms == [-1, -1])
+        count = len(reports)
+        until_true(lambda: len(reports) > count + 2)
+        assert (reports[-1].busy_devices, reports[-1].shares["gpu"]) == ([0], 500)
+    finally:
+        recovered.set()
+
+
+def test_registered_node_follows_the_driver_within_its_first_view(manager, cards, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    offer = CardOffer(manager.run(register_this_machine(manager.client)), "0,1")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    before = read_node(manager)
+
+    def update():
+        manager.run(offer.update(manager.client, measure_gpus()))
+        return offered(manager)
+
+    held = manager.acquire(gpu=2, agent_id="a")
+    failed, cards[0] = cards[0], None
+    assert update() == UUIDS[:2]
+    held.release()
+    assert update() == UUIDS[1:2]
+    cards[0] = failed
+    assert update() == [UUIDS[1], UUIDS[0]]
+    after = read_node(manager)
+    assert (after.static, after.capacity) == (True, before.capacity)

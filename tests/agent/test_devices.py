@@ -1,13 +1,19 @@
 """GPU discovery through the real NVML binding, over a fake of the driver's C library."""
 
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
-from raftalloc.agent.devices import cuda_visible_devices, other_cards_in_use, usable_gpus
+from raftalloc.agent.devices import (
+    busy_gpus,
+    card_numbers,
+    cuda_visible_devices,
+    measure_gpus,
+    other_cards_in_use,
+    usable_gpus,
+)
 from raftalloc.agent.machine import discover
-from raftalloc.agent.node import _renumbers_gpus
-from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
 from raftalloc.api.gpu_cards import GpuCard
 from tests.agent.fake_nvml import Card
 from tests.agent.proc_files import write
@@ -31,7 +37,6 @@ def test_only_usable_devices_are_offered(cards, tmp_path):
     cards[1].instances = [None, Card("MIG-1", "H100 MIG 1g.10gb", busy=None)]
     assert discover(root=tmp_path).devices == ("H100 MIG 1g.10gb", "H100")
     assert cuda_visible_devices(declared("0", "1")) == "MIG-1,GPU-c"
-    assert "gpu" not in UtilizationMeter().sample({}, 0)
 
 
 @pytest.mark.parametrize(
@@ -52,19 +57,37 @@ def test_granted_cards_do_not_depend_on_the_callers_view(cards, monkeypatch):
     assert cuda_visible_devices(declared("0", "3")) == "0,3"
 
 
-def test_lost_gpu_renumbers_devices_but_an_added_one_does_not(cards):
-    before = discover().attributes
-    cards.append(Card("GPU-d"))
-    assert not _renumbers_gpus(before, discover().attributes)
+def test_failed_card_does_not_hide_the_visible_ones_after_it(cards, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2")
     cards[0] = None
-    assert _renumbers_gpus(before, discover().attributes)
+    assert [gpu.uuid for gpu in usable_gpus()] == ["GPU-c"]
 
 
-def test_gpu_use_is_a_smoothed_mean(cards):
-    meter, cards[0].busy = UtilizationMeter(), 90
-    assert meter.sample({}, 0) == {"gpu": 300}
-    cards[0].busy = 0
-    assert meter.sample({}, SMOOTHING_S / 2) == {"gpu": 150}
+def test_job_opens_only_its_own_cards(cards):
+    cards[1].busy = 40
+    assert card_numbers([GpuCard("1", "GPU-ab", "H100", busy=False)], "GPU-ab") == "1"
+    assert busy_gpus(["GPU-ab"], ["1"]) == 0.4
+    assert [card.open_count for card in cards] == [0, 2, 0]
+
+
+def test_reserved_memory_is_no_use_unless_the_driver_cannot_tell(cards):
+    cards[0].reserved_mib = cards[1].reserved_mib = 10_240
+    cards[1].used_mib = cards[2].used_mib = 10_240
+    cards[2].reserved_mib = None
+    assert [gpu.is_in_use for gpu in measure_gpus()] == [False, True, True]
+    assert discover().attributes["gpu.memory_gb"] == "80"
+
+
+def test_load_from_opening_a_card_is_no_use_but_an_unseen_process_is(cards, monkeypatch):
+    for card in cards[:2]:
+        card.busy, card.persistent = 100, False
+
+    def finish_start_up(_seconds):
+        cards[0].busy = 0
+
+    monkeypatch.setattr("raftalloc.agent.devices.time", SimpleNamespace(sleep=finish_start_up))
+    assert [gpu.is_in_use for gpu in measure_gpus()] == [False, True, False]
+    assert [card.open_count for card in cards] == [1, 1, 1]
 
 
 @pytest.mark.parametrize(

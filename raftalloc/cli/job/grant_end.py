@@ -79,12 +79,10 @@ class GrantEnds:
 
     async def watch_for_extension(self) -> None:
         """Ask the cluster just before each signal, because it sends no notice when an end moves later."""
-        # A renewal is open to every holder, unlike a read, but it needs a lease.
-        ask = self._allocation.renew if self._lease_s else self._tracker.refresh
         while True:
             if self._is_signal_near():
                 with suppress(RaftallocError):  # The handle reports a loss by itself.
-                    await ask()
+                    await ask_for_changes(self._allocation)
             await asyncio.sleep(_ASK_INTERVAL_S)
 
     def _is_signal_near(self) -> bool:
@@ -126,6 +124,13 @@ class GrantEnds:
         if math.isfinite(measured_s):
             self._clock_offset_s = measured_s
         return self._clock_offset_s + moment.timestamp()
+
+
+async def ask_for_changes(allocation: Allocation) -> None:
+    """Update the handle with the changes that others have made to its allocation."""
+    (tracker,) = allocation._trackers
+    # A renewal is open to every holder, unlike a read, but it needs a lease.
+    await (allocation.renew() if tracker.message.lease_ttl_ms else tracker.refresh())
 
 
 def _seconds(moment: datetime | None) -> float:

@@ -6,9 +6,12 @@ import asyncio
 import math
 import signal
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import devices, host
+from raftalloc.agent.threads import in_daemon_thread
+from raftalloc.cli.job.grant_end import ask_for_changes
 from raftalloc.cli.job.supervisor import notify
 from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import RaftallocError
@@ -24,50 +27,71 @@ CPU_WINDOW_S: Final = 3.0
 CPU_TOLERANCE: Final = 1.25
 """A job overuses its cores if its mean over a window exceeds them by this factor."""
 CARD_CHECK_S: Final = 3.0
+_ASK_TIMEOUT_S: Final = 1.0
 _GIB: Final = 1 << 30
 
 
 class UseMeter:
     """Samples a job's processes. Run `watch` while the job runs, and then `finish`."""
 
-    def __init__(
-        self, job: Job, allocation: Allocation, visible_devices: str, *, enforce: bool
-    ) -> None:
+    def __init__(self, job: Job, allocation: Allocation, *, enforce: bool) -> None:
         self._job = job
         self._allocation = allocation
-        self._held = allocation.allocated_resources
-        # A shared GPU's load includes the work of others.
-        self._gpu_uuids = visible_devices.split(",") if self._held.get("gpu", 0) >= 1 else []
+        self._granted_id = allocation.id
+        self._granted_devices = allocation.devices
+        self._busy_gpus: float | None = None
         self._sampled_at = loop_time()
         self._cpu_s = 0.0
         self._cpu_mark = self._sampled_at, self._cpu_s
         self._enforce = enforce
         self._warned: set[str] = set()
         self._sums: dict[str, float] = {}
+        self._measured_s: dict[str, float] = {}
         self._peaks: dict[str, float] = {}
         self._levels: dict[str, float] = {}
         self._window_s = 0.0
+
+    @property
+    def _held(self) -> dict[str, int | float]:
+        """The amounts as last known, since anyone with the permission can resize the allocation."""
+        return self._allocation.allocated_resources
 
     async def watch(self) -> None:
         """Sample and report until cancelled."""
         while True:
             await asyncio.sleep(SAMPLE_S)
             await self._sample()
-            self._check_overuse()
+            await self._check_overuse()
             if self._window_s >= REPORT_S:
                 await self._report()
+
+    async def watch_gpu_use(self, visible_devices: str, card_numbers: str) -> None:
+        """Read the job's own cards until cancelled, apart from `watch`, as the driver may be slow."""
+        while self._held.get("gpu", 0) >= 1:  # A shared GPU's load includes the work of others.
+            uuids, numbers = self._still_held(visible_devices), self._still_held(card_numbers)
+            self._busy_gpus = await in_daemon_thread(partial(devices.busy_gpus, uuids, numbers))
+            await asyncio.sleep(SAMPLE_S)
+        self._busy_gpus = None
+
+    def _still_held(self, names: str) -> list[str]:
+        """Return the entries of a list of the job's cards, without those that a resize has taken."""
+        is_current = self._allocation.id == self._granted_id and not self._allocation.lost
+        held = self._allocation.devices if is_current else self._granted_devices
+        taken = [place for place, each in enumerate(self._granted_devices) if each not in held]
+        return [name for place, name in enumerate(names.split(",")) if place not in taken]
 
     async def watch_cards(self, visible_devices: str) -> None:
         """Warn once if the job computes on a card that is not among `visible_devices`."""
 
         def find_cards() -> list[str]:
-            return devices.other_cards_in_use(self._job.own_process_ids(), visible_devices)
+            allowed = ",".join(self._still_held(visible_devices))
+            return devices.other_cards_in_use(self._job.own_process_ids(), allowed)
 
         numbers: list[str] = []
         delay_s = SAMPLE_S
         while not numbers:
             await asyncio.sleep(delay_s)
-            numbers = await asyncio.to_thread(find_cards)
+            numbers = await in_daemon_thread(find_cards)
             delay_s = CARD_CHECK_S
         excess = f"GPU {', '.join(numbers)}, which allocation {self._allocation.id} does not hold"
         # The cluster does not record which process called `acquire`.
@@ -90,10 +114,10 @@ class UseMeter:
             memory_bytes = min(memory_bytes, host.process_use(self._job.process_ids()).memory_bytes)
         return host.ProcessUse(use.cpu_s + exited_cpu_s, memory_bytes)
 
-    def _check_overuse(self) -> None:
+    async def _check_overuse(self) -> None:
         used = self._levels.get("memory", 0)
-        held = self._held.get("memory", math.inf)
-        if used > held:
+        if await self._exceeds("memory", used):
+            held = self._held["memory"]
             excess = f"{math.ceil(used * 1024)} MiB of memory but holds {held * 1024:.0f} MiB"
             if self._enforce:
                 self._job.send(signal.SIGKILL)
@@ -102,9 +126,16 @@ class UseMeter:
         if self._sampled_at - since >= CPU_WINDOW_S:
             self._cpu_mark = self._sampled_at, self._cpu_s
             used = (self._cpu_s - cpu_s) / (self._sampled_at - since)
-            held = self._held.get("cpu", math.inf)
-            if used > held * CPU_TOLERANCE:
-                self._warn("cpu", f"{used:.2f} cores but holds {held}", "request more")
+            if await self._exceeds("cpu", used / CPU_TOLERANCE):
+                self._warn("cpu", f"{used:.2f} cores but holds {self._held['cpu']}", "request more")
+
+    async def _exceeds(self, kind: str, used: float) -> bool:
+        """Ask the cluster before the first finding, because it sends no notice of a resize."""
+        if used > self._held.get(kind, math.inf) and kind not in self._warned:
+            with suppress(RaftallocError, TimeoutError):
+                async with asyncio.timeout(_ASK_TIMEOUT_S):
+                    await ask_for_changes(self._allocation)
+        return used > self._held.get(kind, math.inf)
 
     def _warn(self, kind: str, excess: str, action: str) -> None:
         if kind not in self._warned:
@@ -120,21 +151,25 @@ class UseMeter:
         self._sampled_at, self._cpu_s = now, self._cpu_s + busy_s
         if use.memory_bytes:  # After the job's exit, the last levels stand for the final moments.
             self._levels = {"memory": use.memory_bytes / _GIB}
-            if self._gpu_uuids and (busy := devices.busy_gpus(self._gpu_uuids)) is not None:
-                self._levels["gpu"] = busy
+            if self._busy_gpus is not None:
+                self._levels["gpu"] = self._busy_gpus
         self._window_s += elapsed_s
         amounts = {kind: level * elapsed_s for kind, level in self._levels.items()}
         for kind, amount in {**amounts, "cpu": busy_s}.items():
             self._sums[kind] = self._sums.get(kind, 0) + amount
+            self._measured_s[kind] = self._measured_s.get(kind, 0) + elapsed_s
         # Clock ticks would exaggerate the rate of a short last sample.
         for kind, level in {**self._levels, "cpu": busy_s / max(elapsed_s, SAMPLE_S)}.items():
             self._peaks[kind] = max(self._peaks.get(kind, 0), level)
 
     async def _report(self) -> None:
         window_s = self._window_s
-        used = {kind: total / window_s for kind, total in self._sums.items() if kind in self._held}
+        # The time without a reading does not count as time without use.
+        means = {kind: total / self._measured_s[kind] for kind, total in self._sums.items()}
+        used = {kind: mean for kind, mean in means.items() if kind in self._held}
         peak = {kind: max(mean, self._peaks[kind]) for kind, mean in used.items()}
         self._sums = {}
+        self._measured_s = {}
         self._peaks = {}
         self._window_s = 0.0
         if used and not self._allocation.lost:

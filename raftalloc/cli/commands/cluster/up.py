@@ -17,7 +17,7 @@ from raftalloc.agent.offer import check_existing_offer, claim_machine, offering
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.base.installation import require_complete
 from raftalloc.cli import listen_host, output
-from raftalloc.cli.card_reporter import start_reporting
+from raftalloc.cli.card_reporter import record_offer, start_reporting
 from raftalloc.cli.commands.cluster import lifecycle
 from raftalloc.cli.commands.cluster.readiness import check_responding, wait_while_progressing
 from raftalloc.cli.commands.cluster.restart import restart_in_turn
@@ -405,6 +405,7 @@ async def _offer_machine(cluster: LocalCluster, *, register: bool, was_down: boo
         if register:
             async with offering(client):
                 node_id = await register_this_machine(client)
+            record_offer(cluster, node_id)
             output.print_line("", note=f"registered this machine as node {node_id}", error=True)
 
 

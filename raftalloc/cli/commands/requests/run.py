@@ -10,6 +10,7 @@ import shutil
 import signal
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -17,6 +18,7 @@ import typer
 
 from raftalloc.agent.devices import card_numbers, cuda_visible_devices
 from raftalloc.agent.machine import discover
+from raftalloc.agent.threads import in_daemon_thread
 from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
 from raftalloc.api.machine_identity import shares_hardware
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
@@ -50,10 +52,12 @@ from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
 
@@ -201,6 +205,23 @@ def _with_defaults(options: JobRequestOptions) -> JobRequestOptions:
     )
 
 
+@dataclass(frozen=True, slots=True)
+class _Grant:
+    """An allocation, ready for its job.
+
+    Attributes:
+        devices: The value of `CUDA_VISIBLE_DEVICES`.
+        card_numbers: The numbers that nvidia-smi shows here for those cards.
+        suppliers: The variables that name its suppliers.
+    """
+
+    allocation: Allocation
+    supervisor: Supervisor
+    devices: str
+    card_numbers: str
+    suppliers: dict[str, str]
+
+
 class _Runner:
     """Acquires, runs the command, and releases."""
 
@@ -235,7 +256,7 @@ class _Runner:
             if self._early_signal:
                 self._ends_by_sigint = self._early_signal == signal.SIGINT
                 return SIGNAL_EXIT_BASE + self._early_signal
-            return await self._run_job(client, *self._acquiring.result())
+            return await self._run_job(self._acquiring.result())
 
     def pass_on_interrupt(self) -> None:
         """End by SIGINT unless the command handled it. A shell script goes on after a plain exit code."""
@@ -243,34 +264,30 @@ class _Runner:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
 
-    async def _run_job(
-        self, client: Client, allocation: Allocation, devices: str, suppliers: dict[str, str]
-    ) -> int:
+    async def _run_job(self, grant: _Grant) -> int:
+        allocation, supervisor = grant.allocation, grant.supervisor
         # The quota may have set the duration.
         if allocation.ends_at and allocation.granted_at and not allocation.end_imposed:
             seconds = (allocation.ends_at - allocation.granted_at).total_seconds()
             if seconds <= self._notice_s and not self._request.duration_ms:
                 problem = f"would stop the command at once, because it may run for {seconds:g} s"
                 raise InvalidRequest("notice", problem, "use less, or give a longer --duration")
-        lease_s = self._request.lease_ttl_ms / 1000
-        supervisor = Supervisor(
-            client,
-            allocation,
-            lease_s=lease_s,
-            notice_s=self._notice_s,
-            survives_outage=self._options.survive_outage,
-        )
         self._handle_signals(_OTHER_SIGNALS)
         restore_locale()
-        environment = build_environment(allocation, devices, suppliers)
-        if devices:
-            environment[GPU_INDICES] = card_numbers(allocation.gpus, devices)
+        environment = build_environment(allocation, grant.devices, grant.suppliers)
+        if grant.devices:
+            environment[GPU_INDICES] = grant.card_numbers
+            _warn_of_mixed_models(allocation.gpus)
         try:
             job = self._job = Job(self._command, environment, supervisor.seconds_covered())
         except OSError as error:
             raise _start_failure(self._connection, self._command[0], error.errno or 0) from error
-        meter = UseMeter(job, allocation, devices, enforce=self._options.enforce)
+        meter = UseMeter(job, allocation, enforce=self._options.enforce)
         watchers = [asyncio.create_task(meter.watch())]
+        if grant.devices:
+            watchers.append(
+                asyncio.create_task(meter.watch_gpu_use(grant.devices, grant.card_numbers))
+            )
         if self._host_offers_gpus:
             watchers.append(asyncio.create_task(meter.watch_cards(environment[DEVICES])))
         try:
@@ -290,8 +307,7 @@ class _Runner:
             self._options.preempted_exit_code if supervisor.stopped_by.is_early else DURATION_ENDED
         )
 
-    async def _acquire(self, session: Session) -> tuple[Allocation, str, dict[str, str]]:
-        """Return the allocation, its GPUs and the variables that name its suppliers."""
+    async def _acquire(self, session: Session) -> _Grant:
         deadline = WaitDeadline.of(session.client, self._request)
         nodes = await deadline.read(
             lambda: _pin_to_host(session.client, self._request, self._hostname)
@@ -305,15 +321,26 @@ class _Runner:
             check_host_size(self._request, error)
             raise
         self._host_offers_gpus = any(node.devices for node in nodes.values())
-        devices = ""
+        supervisor = Supervisor(
+            session.client,
+            allocation,
+            lease_s=self._request.lease_ttl_ms / 1000,
+            notice_s=self._notice_s,
+            survives_outage=self._options.survive_outage,
+        )
+        devices = numbers = ""
         if allocation.node_id:
             if allocation.node_id not in nodes:  # It was registered during the wait.
                 raise unknown_host(self._hostname)
             node = nodes[allocation.node_id]
             unnamed_count = 0 if INDICES_ATTRIBUTE in node.attributes else len(node.devices)
-            devices = cuda_visible_devices(allocation.gpus, unnamed_count)
+            if cards := allocation.gpus:
+                devices = await in_daemon_thread(
+                    partial(cuda_visible_devices, cards, unnamed_count)
+                )
+                numbers = await in_daemon_thread(partial(card_numbers, cards, devices))
         suppliers = await deadline.read(lambda: supplier_variables(session.client, allocation))
-        return allocation, devices, suppliers
+        return _Grant(allocation, supervisor, devices, numbers, suppliers)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:
         for signum in signals:
@@ -328,6 +355,15 @@ class _Runner:
             self._acquiring.cancel()
 
 
+def _warn_of_mixed_models(cards: Iterable[GpuCard]) -> None:
+    models = sorted({card.model for card in cards})
+    if len(models) > 1:
+        names = " and ".join(map(quote, models))
+        notify(
+            f"warning: the job has GPUs of different models, {names}; choose one with --gpu-model"
+        )
+
+
 async def _pin_to_host(
     client: Client, request: allocator_pb2.AllocateRequest, hostname: str
 ) -> dict[str, fleet_pb2.Node]:
@@ -339,7 +375,7 @@ async def _pin_to_host(
     }
     hosts = [node.attributes for node in nodes.values() if HOSTNAME_KEY in node.attributes]
     if hostname == os.uname().nodename and all(each[HOSTNAME_KEY] != hostname for each in hosts):
-        hostname = _find_former_name(hosts) or hostname
+        hostname = await _find_former_name(hosts) or hostname
     if local := {
         name: node for name, node in nodes.items() if node.attributes.get(HOSTNAME_KEY) == hostname
     }:
@@ -350,9 +386,9 @@ async def _pin_to_host(
     raise unknown_host(hostname)
 
 
-def _find_former_name(hosts: Iterable[Mapping[str, str]]) -> str:
+async def _find_former_name(hosts: Iterable[Mapping[str, str]]) -> str:
     """Return the host name under which this machine was registered before a rename, or ""."""
-    machine = discover().attributes
+    machine = (await in_daemon_thread(discover)).attributes
     return next((each[HOSTNAME_KEY] for each in hosts if shares_hardware(machine, each)), "")
 
 

@@ -357,6 +357,19 @@ class TestProcess:
         process = start("memory=64Mi --enforce", f"(setsid {hog} &); sleep 600")
         assert (process.stdout.read(), process.wait()) == ("", 128 + signal.SIGKILL)
 
+    def test_enforce_follows_a_resize_between_renewals(self, start, cluster, raftalloc, tmp_path):
+        resized = tmp_path / "resized"
+        hog = python("import time; held = b'x' * 100_000_000; time.sleep(2)")
+        script = (
+            f"echo $RAFTALLOC_ALLOCATION_ID; until [ -e {resized} ]; do sleep 0.05; done; {hog}"
+        )
+        process = start("memory=64Mi --enforce --lease 1h", script)
+        words = "allocation", "resize", process.stdout.readline().strip(), "memory=400Mi"
+        with contextlib.chdir(cluster.directory.parent):
+            assert raftalloc(*words, "-e", cluster.endpoints[0]).exit_code == 0
+        resized.touch()
+        assert process.wait() == 0
+
     def test_forked_workers_share_their_memory(self, start, manager):
         forks = "import os, time; held = b'x' * 100_000_000; os.fork(); os.fork(); os.fork(); time.sleep(2)"
         assert start("memory=400Mi --enforce", python(forks)).wait() == 0

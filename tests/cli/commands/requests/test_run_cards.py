@@ -26,6 +26,11 @@ class FileCard(Card):
 
     pids = property(read_pids, lambda *_: None)
 
+    def read_open_s(self):
+        return 600 if Path("driver-hangs").exists() else 0
+
+    open_s = property(read_open_s, lambda *_: None)
+
 install([FileCard("GPU-a"), FileCard("GPU-b"), FileCard("GPU-c")], setattr)
 main()
 """
@@ -95,3 +100,20 @@ def test_job_on_a_colleagues_card_gets_one_warning(start, resources, remedy):
 def test_job_on_one_of_its_own_cards_gets_no_warning(start, runs):
     job = start(f"{runs} env CUDA_VISIBLE_DEVICES=2 sh -c 'echo $$ >GPU-c; sleep 5'")
     assert job.communicate()[0] == ""
+
+
+def test_driver_that_hangs_costs_no_lease_signal_or_exit(start):
+    script = 'touch driver-hangs; trap "exit 3" TERM; sleep 4; echo; sleep 600 & wait'
+    job = start(f"gpu=1 --lease 3s -- sh -c '{script}'")
+    assert job.stdout.readline() == "\n"
+    job.terminate()
+    assert (job.communicate(timeout=WAIT_TIMEOUT_S)[0], job.returncode) == ("", 3)
+
+
+def test_job_on_mixed_models_gets_a_warning_that_names_them(start, cluster):
+    attributes = {"hostname": "mixed", "gpu.indices": "0,1", "gpu.uuids.0": "GPU-x,GPU-y"}
+    with SyncResourceManager(config_path=cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
+        manager.register_node("mixed", {"cpu": 1}, devices=["T4", "A100"], attributes=attributes)
+    job = start("gpu=2 --hostname mixed -- true")
+    assert "different models, 'A100' and 'T4'; choose one with --gpu-model" in job.communicate()[0]
+    assert job.returncode == 0

@@ -1,0 +1,28 @@
+"""Call the GPU driver, which can take seconds or hang, away from the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_Result = TypeVar("_Result")
+
+
+def in_daemon_thread(function: Callable[[], _Result]) -> asyncio.Future[_Result]:
+    """Start a call. Unlike one from `asyncio.to_thread`, it cannot delay the process's exit."""
+    future: Future[_Result] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="raftalloc-driver", daemon=True).start()
+    return asyncio.wrap_future(future)
