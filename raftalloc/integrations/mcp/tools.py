@@ -313,8 +313,11 @@ class Tools:
 
     async def _explain(self, ticket: _Ticket, pending: types_pb2.Allocation) -> Result:
         result: Result = {"state": "waiting", "position": pending.position}
+        request = allocator_pb2.ExplainRequest(
+            request_id=pending.request_id, without_estimate=True, without_changes=True
+        )
         with suppress(RaftallocError):  # It may have just left the queue.
-            explanation = await ticket.manager.explain(pending.request_id)
+            explanation = await ticket.client.allocator.explain(request)
             reasons = [each.message for each in explanation.blockers[:3]]
             if explanation.possible_deadlock:
                 reasons.append(explanation.possible_deadlock)

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 from mcp import Client, MCPError, StdioServerParameters
@@ -16,6 +17,7 @@ from raftalloc.client.rpc.retry import Caller
 from raftalloc.errors import Unavailable
 from raftalloc.integrations.mcp import tools
 from raftalloc.integrations.mcp.server import build_server
+from raftalloc.service.reads.estimates import LiveEstimator, Outlook
 from tests.agent.fake_nvml import Card, cards  # noqa: F401 - fixture
 from tests.manager.fleet import list_allocations, until_pending
 
@@ -103,6 +105,25 @@ def test_wait_reports_progress_and_survives_the_clients_time_limit(run, tmp_path
             await held.release()
             granted = await call(client, "acquire", resources=GPU)
             assert granted["env"]["RAFTALLOC_ALLOCATION_ID"] == str(pending.request_id)
+
+    run(scenario())
+
+
+def test_reasons_for_a_wait_need_no_simulation_of_the_queue(run, tmp_path, monkeypatch):
+    simulate = AsyncMock(return_value=Outlook(None))
+    monkeypatch.setattr(LiveEstimator, "get_outlook", simulate)
+
+    async def scenario():
+        async with in_process(tmp_path) as (client, manager):
+            await call(client, "acquire", resources=GPU)
+            waiting = await call(client, "acquire", resources=GPU, wait_seconds=0)
+            still_waiting = await call(client, "wait", id=waiting["id"], wait_seconds=0)
+            explained = await call(client, "explain", id=waiting["id"])
+            assert simulate.call_count == 0
+            full = await manager.explain(waiting["id"])
+            assert simulate.call_count == 1
+            for result in (waiting, still_waiting, explained):
+                assert result["why"].startswith(full.blockers[0].message)
 
     run(scenario())
 
