@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from raftalloc.api.v1 import (
     admin_pb2,
     events_pb2,
@@ -157,3 +159,48 @@ def test_timeline_joins_pages_in_order_and_says_what_is_missing(fake_cluster, ra
     first, *_, last = fake_cluster.requests("Timeline")
     assert (first.workflow_id, last.agent_id) == ("w", "a")
     assert raftalloc("events", "timeline").exit_code == Exit.USAGE
+
+
+class DenseLog:
+    """A Read handler for `busy` entries of 300 events, then empty ones. It counts the events sent."""
+
+    def __init__(self, *, busy: int, head: int) -> None:
+        self.busy = busy
+        self.head = head
+        self.sent = 0
+
+    def __call__(self, request: events_pb2.ReadRequest) -> events_pb2.ReadResponse:
+        page = events_pb2.ReadResponse(head_index=self.head, lowest_index=1)
+        page.next_index = self.head + 1
+        for index in range(request.from_index, self.busy + 1)[: request.page_size]:
+            for row in range(300):
+                page.events.add(index=index, sequence=row, type="Ended", detail_json="{}")
+            page.next_index = index + 1
+            if 0 < request.events_max <= len(page.events):
+                break
+        self.sent += len(page.events)
+        return page
+
+
+def positions(result) -> list[tuple[int, int]]:
+    events = map(json.loads, result.stdout.splitlines())
+    return [(each["index"], each["sequence"]) for each in events]
+
+
+def test_read_fetches_few_more_events_than_it_prints(fake_cluster, raftalloc):
+    log = DenseLog(busy=600, head=600)
+    fake_cluster.respond("Read", log)
+    printed = positions(raftalloc("events", "read", "--from", "1", "--json"))
+    assert printed == [(1, row) for row in range(100)]
+    assert log.sent < 1_500
+
+
+@pytest.mark.parametrize(("idle", "count"), [(0, 10), (130, 10), (1_100, 10), (130, 1_400)])
+def test_tail_fetches_few_more_events_than_it_prints(fake_cluster, raftalloc, idle, count):
+    log = DenseLog(busy=600, head=600 + idle)
+    fake_cluster.respond("Status", admin_pb2.StatusResponse(stored_index=600, lowest_index=1))
+    fake_cluster.respond("Read", log)
+    fake_cluster.stream("Watch", [KeyboardInterrupt()])
+    printed = positions(raftalloc("events", "tail", "-n", str(count), "--json"))
+    assert printed == [(index, row) for index in range(595, 601) for row in range(300)][-count:]
+    assert log.sent < 20_000
