@@ -22,7 +22,7 @@ from tools.bench.busy import busy
 from tools.bench.consensus import floor
 from tools.bench.core import kernel, scale
 from tools.bench.figures import Figures
-from tools.bench.large import large
+from tools.bench.large import gpu_reports, large
 from tools.bench.observability import analytics, audit, history, telemetry, ui
 from tools.bench.peers.peer import PeerFailed
 from tools.bench.profiling import machine
@@ -93,6 +93,7 @@ BENCHES: Final[dict[str, Bench]] = {
         security,
         ui,
         large,
+        gpu_reports,
         analytics,
         stalls,
         kubernetes,

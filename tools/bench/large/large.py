@@ -29,6 +29,7 @@ from tools.support.browser import running_ui
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
+    from pathlib import Path
 
     from raftalloc.cli.local_cluster import LocalCluster
     from raftalloc.client.client import Client
@@ -47,12 +48,16 @@ _IDLE_SHARE: Final = 0.05
 _TIMEOUT_SECONDS: Final = 300
 
 
+def list_trees(context: Context) -> dict[str, Path]:
+    """Return the source trees to compare, by the suffix of their figures."""
+    if context.quick or releases.unavailable_reason(BASELINE):
+        return {"": ROOT}
+    return {"": ROOT, f", {BASELINE}": trees.release_tree(BASELINE, context.directory.parent)}
+
+
 async def measure(context: Context) -> None:
-    sources = {"": ROOT}
     cases = context.cases or CASES
-    if "queue_reads" in cases and not (context.quick or releases.unavailable_reason(BASELINE)):
-        sources[f", {BASELINE}"] = trees.release_tree(BASELINE, context.directory.parent)
-    for suffix, tree in sources.items():
+    for suffix, tree in (list_trees(context) if "queue_reads" in cases else {"": ROOT}).items():
         context.log(f"loading the cluster{suffix}")
         directory = context.directory / f"{NAME}-{tree.name}"
         cluster = trees.cluster_type(tree).create(directory, replicas=1, any_ports=True)
