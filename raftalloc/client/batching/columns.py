@@ -16,7 +16,7 @@ from raftalloc.client.rpc.status import from_row_failure
 from raftalloc.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from google.protobuf.message import Message
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     Operation = (
         allocator_pb2.AllocateRequest | allocator_pb2.ReleaseRequest | allocator_pb2.RenewRequest
     )
+    AllocationDecoder = Callable[[int], types_pb2.Allocation | None]
 
 ROWS_MAX: Final = 1_000
 """Rows per batch, chosen to take a few milliseconds of server time."""
@@ -263,18 +264,22 @@ def decode_allocations(
     Yields:
         One allocation per row, or None if it is neither live nor pending.
     """
+    yield from map(allocation_decoder(columns), range(len(columns.id)))
+
+
+def allocation_decoder(columns: allocator_pb2.AllocationColumns) -> AllocationDecoder:
+    """Return a function that decodes one row, as `decode_allocations` does."""
     others = {other.row: other.allocation for other in columns.others}
     strings = ("", *columns.texts)
-    rows = len(columns.id)
     holdings = [(each.resources, each.providers) for each in columns.holdings]
     string_columns = [expand_column(columns, name) for name in _STRING_COLUMNS]
     integer_columns = [expand_column(columns, name) for name in _INTEGER_COLUMNS]
     holding = expand_column(columns, "holding")
     devices = expand_column(columns, "devices")
-    for row in range(rows):
+
+    def decode(row: int) -> types_pb2.Allocation | None:
         if not holding[row]:
-            yield others.get(row)
-            continue
+            return others.get(row)
         resources, providers = holdings[holding[row] - 1]
         fields: dict[str, Any] = {
             name: strings[column[row]]
@@ -284,7 +289,7 @@ def decode_allocations(
             name: column[row]
             for name, column in zip(_INTEGER_COLUMNS, integer_columns, strict=True)
         }
-        yield types_pb2.Allocation(
+        return types_pb2.Allocation(
             id=columns.id[row],
             state=types_pb2.Allocation.STATE_LIVE,
             resources=resources,
@@ -292,6 +297,8 @@ def decode_allocations(
             devices=[device for device in range(64) if devices[row] >> device & 1],
             **fields,
         )
+
+    return decode
 
 
 def expand_column(columns: allocator_pb2.AllocationColumns, name: str) -> Sequence[int]:

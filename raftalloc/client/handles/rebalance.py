@@ -27,11 +27,13 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     types_pb2,
 )
+from raftalloc.client.batching.listing import list_live
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from raftalloc.client.batching.listing import LiveAllocations
     from raftalloc.client.client import Client
 
 MILLION: Final = 1_000_000
@@ -164,10 +166,7 @@ async def plan(client: Client, *, max_moves: int = 10) -> Plan:
         async for node in client.fleet.list_all_nodes(nodes_request)
         if not node.provider and node.state == fleet_pb2.Node.STATE_READY
     ]
-    allocations_request = allocator_pb2.ListRequest(
-        at_index=index, state=types_pb2.Allocation.STATE_LIVE
-    )
-    live = [allocation async for allocation in client.allocator.list_all(allocations_request)]
+    live = await list_live(client, index)
     has_pools = any(POOL_ATTRIBUTE in node.attributes for node in nodes)
     closed = await _find_closed_pools(client, index, live) if has_pools else {}
     rejected: set[tuple[int, str]] = set()
@@ -200,7 +199,7 @@ async def apply(
 
 
 async def _find_closed_pools(
-    client: Client, index: int, live: Sequence[types_pb2.Allocation]
+    client: Client, index: int, live: LiveAllocations
 ) -> dict[str, frozenset[str]]:
     """Return the dedicated pools that each agent type in `live` may not use."""
     pools = (await client.pools.list_pools(pools_pb2.ListPoolsRequest(at_index=index))).pools
@@ -211,7 +210,7 @@ async def _find_closed_pools(
     quotas = (await client.quotas.list_quotas(request)).quotas
     parents = {quota.agent_type: quota.parent for quota in quotas}
     closed = {}
-    for agent_type in {allocation.agent_type for allocation in live}:
+    for agent_type in live.agent_types:
         chain = [agent_type]
         while parent := parents.get(chain[-1]):
             chain.append(parent)
@@ -228,12 +227,12 @@ def _is_movable(allocation: types_pb2.Allocation) -> bool:
         or allocation.preemptor_id
         or allocation.reservation_id
     )
-    return bool(allocation.node_id) and not busy and not allocation.non_preemptible
+    return not busy and not allocation.non_preemptible
 
 
 def _plan_greedily(
     nodes: Sequence[fleet_pb2.Node],
-    live: Sequence[types_pb2.Allocation],
+    live: LiveAllocations,
     rejected: set[tuple[int, str]],
     max_moves: int,
     closed: Mapping[str, frozenset[str]],
@@ -243,19 +242,16 @@ def _plan_greedily(
     moved = set[int]()
     for node in nodes:
         fleet.add(node)
-    for allocation in live:
-        if allocation.replacement_id and allocation.node_id in fleet.used:
+    for allocation in live.migrating:
+        if allocation.node_id in fleet.used:
             fleet.vacate(allocation.node_id, _node_demand(allocation))
     before = fleet.imbalance()
     moves = list[Move]()
     min_gain = before * len(nodes) * GAIN_MIN_PPM // MILLION
-    by_node: dict[str, list[types_pb2.Allocation]] = {}
-    for allocation in filter(_is_movable, live):
-        by_node.setdefault(allocation.node_id, []).append(allocation)
     while len(moves) < max_moves:
         options = (
             option
-            for option in _candidate_moves(fleet, by_node, rejected, closed)
+            for option in _candidate_moves(fleet, live, rejected, closed)
             if option[1].id not in moved and option[0] > min_gain
         )
         best = max(options, key=lambda option: (option[0], -option[1].id), default=None)
@@ -281,7 +277,7 @@ def _plan_greedily(
 
 def _candidate_moves(
     fleet: _Fleet,
-    by_node: dict[str, list[types_pb2.Allocation]],
+    live: LiveAllocations,
     rejected: set[tuple[int, str]],
     closed: Mapping[str, frozenset[str]],
 ) -> Iterator[tuple[int, types_pb2.Allocation, str]]:
@@ -293,8 +289,8 @@ def _candidate_moves(
         usable = (each for each in order if each not in fleet.throttled)
         return [each for each in usable if fleet.pools[each] not in closed_pools][:CANDIDATE_NODES]
 
-    for source in (node_id for node_id in order[: -CANDIDATE_NODES - 1 : -1] if node_id in by_node):
-        for allocation in by_node[source]:
+    for source in order[: -CANDIDATE_NODES - 1 : -1]:
+        for allocation in filter(_is_movable, live.on_node(source)):
             amounts = _node_demand(allocation)
             freed = fleet.squared_load(source, {}) - fleet.squared_load(source, amounts, -1)
             for target in targets(closed.get(allocation.agent_type, frozenset())):

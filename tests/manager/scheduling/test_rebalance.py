@@ -6,6 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc import Constraint, Operator, ResourceRequest
+from raftalloc.client.batching import listing
+from raftalloc.client.handles import rebalance
 
 if TYPE_CHECKING:
     from raftalloc import ResourceManager
@@ -81,5 +83,35 @@ def test_balanced_fleet_needs_no_moves(run, embedded):
                 request = ResourceRequest(agent_id=node, resources={"cpu": 3})
                 await manager.allocate_resources(request)
             assert (await manager.rebalance()).moves == ()
+
+    run(scenario())
+
+
+def test_plan_builds_messages_only_for_the_fullest_nodes(run, embedded, monkeypatch):
+    decoded = set()
+    allocation_decoder = listing.allocation_decoder
+
+    def recording_decoder(columns):
+        assert not columns.others, "the replica built messages"
+        decode = allocation_decoder(columns)
+        return lambda row: decoded.add(columns.id[row]) or decode(row)
+
+    monkeypatch.setattr(listing, "allocation_decoder", recording_decoder)
+    monkeypatch.setattr(listing, "PAGE_ROWS", 4)
+    monkeypatch.setattr(rebalance, "CANDIDATE_NODES", 1)
+
+    async def scenario():
+        async with embedded() as manager:
+            request = ResourceRequest(agent_id="a", resources={"cpu": 1})
+            await manager.register_node("large", {"cpu": 100})
+            for _ in range(7):
+                await manager.allocate_resources(request)
+            await manager.register_node("small", {"cpu": 2}, attributes={"size": "small"})
+            request = replace(request, constraints=(Constraint("size", Operator.IN, ["small"]),))
+            crowded = [(await manager.allocate_resources(request)).id for _ in range(2)]
+            await manager.register_node("empty", {"cpu": 100}, attributes={"size": "small"})
+            (move,) = (await manager.rebalance(max_moves=1)).moves
+            assert (move.allocation_id, move.to_node) == (crowded[0], "empty")
+            assert decoded == set(crowded)
 
     run(scenario())

@@ -78,7 +78,11 @@ def test_rebalance_simulates_moves_and_migrates_only_with_apply(fake_cluster, ra
     ]
     listed = fleet_pb2.ListNodesResponse(nodes=[full, empty], index=42)
     fake_cluster.respond("ListNodes", listed)
-    fake_cluster.respond("List", allocator_pb2.ListResponse(allocations=live, index=42))
+    columns = allocator_pb2.AllocationColumns(
+        id=[each.id for each in live],
+        others=[{"row": row, "allocation": each} for row, each in enumerate(live)],
+    )
+    fake_cluster.respond("List", allocator_pb2.ListResponse(columns=columns, index=42))
 
     def simulate(request: simulation_pb2.WhatIfRequest) -> simulation_pb2.WhatIfResponse:
         """Reject every move of allocation 7."""
