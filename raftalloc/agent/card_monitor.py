@@ -77,9 +77,15 @@ class CardMonitor:
     def describe(self, node: fleet_pb2.Node) -> fleet_pb2.NodeUse:
         """Return the busy cards and the idle times of this machine's node, without waiting."""
         in_use = {name for gpu in self.gpus if gpu.is_in_use for name in (gpu.index, gpu.uuid)}
-        fresh = self._readings if loop_time() - self._read_at <= FRESH_S else {}
-        use = fleet_pb2.NodeUse(node_id=node.node_id)
-        for number, card in enumerate(list_cards(node)):
+        age_s = loop_time() - self._read_at
+        fresh = self._readings if age_s <= FRESH_S else {}
+        cards = list_cards(node)
+        use = fleet_pb2.NodeUse(
+            node_id=node.node_id,
+            idle_cards=",".join(card.uuid for card in cards),
+            idle_age_ms=int(1000 * age_s) if fresh else 0,
+        )
+        for number, card in enumerate(cards):
             if card.cuda_name in in_use:
                 use.busy_devices.append(number)
             # Without a UUID, the holder may have taken the number for another card.

@@ -849,8 +849,16 @@ class NodeUse(_message.Message):
     SHARES_FIELD_NUMBER: _builtins.int
     BUSY_DEVICES_FIELD_NUMBER: _builtins.int
     IDLE_MS_FIELD_NUMBER: _builtins.int
+    IDLE_CARDS_FIELD_NUMBER: _builtins.int
+    IDLE_AGE_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The reporting node. It must appear in `node_ids` and cannot be a provider."""
+    idle_cards: _builtins.str
+    """The UUIDs of the cards that `idle_ms` describes, joined by commas. If they are not the node's
+    present cards in their order, `idle_ms` is ignored. If empty, that is not checked.
+    """
+    idle_age_ms: _builtins.int
+    """How long ago the reading of `idle_ms` was taken."""
     @_builtins.property
     def shares(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The utilization by kind, in thousandths of capacity, from 0 to 1000. Kinds that the node does
@@ -864,7 +872,7 @@ class NodeUse(_message.Message):
     @_builtins.property
     def idle_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each GPU by number, how long the reporter has seen no kernel run on it without a gap in its
-        readings, up to a reading just before this call. 0 means busy, and -1 or no item means unknown.
+        readings, up to its latest reading. 0 means busy, and -1 or no item means unknown.
         The leader keeps these in memory only, and forgets them if the node stops reporting.
         """
 
@@ -875,10 +883,12 @@ class NodeUse(_message.Message):
         shares: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         busy_devices: _abc.Iterable[_builtins.int] | None = ...,
         idle_ms: _abc.Iterable[_builtins.int] | None = ...,
+        idle_cards: _builtins.str = ...,
+        idle_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "idle_ms", b"idle_ms", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "idle_age_ms", b"idle_age_ms", "idle_cards", b"idle_cards", "idle_ms", b"idle_ms", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,11 +6,12 @@ everything again after one round. The leader never extrapolates: without reports
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 
 from raftalloc.core.model.commands import Terminate
+from raftalloc.core.model.resources.card_identity import identify_cards
 from raftalloc.core.query.idle_gpus import UNKNOWN, CardReadings, find_overdue
 from raftalloc.values.times import format_duration
 
@@ -18,12 +19,21 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.events import NodeRegistered
     from raftalloc.core.state.root import State
 
 REPORT_TTL_MS: Final = 30_000
 SCAN_INTERVAL_MS: Final = 5_000
 RESUME_MS: Final = 30_000
 """How long work gets after an election or a stall, which may itself have kept the work waiting."""
+
+
+class CardReport(NamedTuple):
+    """A node's idle times by device number. The fields are those of `NodeUse`."""
+
+    idle_ms: Sequence[int]
+    uuids: str = ""
+    age_ms: int = 0
 
 
 class GpuActivity:
@@ -39,7 +49,13 @@ class GpuActivity:
         self._at_ms[:] = 0
         self._next_scan_ms = now_ms + RESUME_MS
 
-    def record(self, row: int, idle_ms: Sequence[int], now_ms: int) -> None:
+    def record(self, state: State, node_id: str, report: CardReport, now_ms: int) -> None:
+        """Keep a report, unless the node's cards have been renumbered since its reporter looked."""
+        row = state.fleet.row(node_id)
+        node = state.fleet.registered[row] if row >= 0 else None
+        if node is None or report.uuids not in ("", _join_uuids(node)):
+            return
+        idle_ms = report.idle_ms
         rows, width = self._idle_ms.shape
         if row >= rows or len(idle_ms) > width:
             more_rows = 2 * row + 1 - rows if row >= rows else 0
@@ -47,7 +63,7 @@ class GpuActivity:
             self._idle_ms = np.pad(self._idle_ms, padding, constant_values=UNKNOWN)
             self._at_ms = np.pad(self._at_ms, (0, more_rows))
         self._idle_ms[row] = [*idle_ms, *[UNKNOWN] * (width - len(idle_ms))]
-        self._at_ms[row] = now_ms
+        self._at_ms[row] = now_ms - report.age_ms
 
     def readings(self, now_ms: int) -> CardReadings:
         return CardReadings(self._idle_ms, self._at_ms * (self._at_ms > now_ms - REPORT_TTL_MS))
@@ -62,3 +78,7 @@ class GpuActivity:
             Terminate(each, f"its GPUs were idle for {format_duration(timeout_ms)}", is_idle=True)
             for each, timeout_ms in overdue.items()
         ]
+
+
+def _join_uuids(node: NodeRegistered) -> str:
+    return ",".join(card.uuid for card in identify_cards(node))

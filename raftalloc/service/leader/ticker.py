@@ -13,7 +13,7 @@ from raftalloc.core.query import views
 from raftalloc.core.query.idle_gpus import NO_READINGS, CardReadings
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.service import series
-from raftalloc.service.leader.gpu_activity import GpuActivity
+from raftalloc.service.leader.gpu_activity import CardReport, GpuActivity
 from raftalloc.service.leader.heartbeats import HeartbeatTracker, LoadReports
 from raftalloc.telemetry.logs import get_logger
 
@@ -135,12 +135,11 @@ class Ticker:
         if not had_pending and self._reports.due_in(now) is not None:
             self.wake()
 
-    def record_idle_gpus(self, idle_ms: Mapping[str, Sequence[int]]) -> None:
+    def record_idle_gpus(self, reports: Mapping[str, CardReport]) -> None:
         """Record the idle time of each card of some nodes. Call it after `heartbeat`."""
         now_ms = self._cluster_clock.now_ms()
-        for node_id, cards in idle_ms.items():
-            if (row := self._engine.state.fleet.row(node_id)) >= 0:
-                self._gpus.record(row, cards, now_ms)
+        for node_id, report in reports.items():
+            self._gpus.record(self._engine.state, node_id, report, now_ms)
 
     def gpu_readings(self) -> CardReadings:
         """Return the recent reports of idle GPUs, which only the leader has."""

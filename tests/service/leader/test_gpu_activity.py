@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
+from raftalloc.core.model.commands import Resize
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.idle_gpus import UNKNOWN, idle_times
-from raftalloc.service.leader.gpu_activity import GpuActivity
+from raftalloc.service.leader.gpu_activity import CardReport, GpuActivity
 from tests.core.support.commands import allocate, node, quota, quota_with, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
 from tests.service.leader.ticking_replica import TickingReplica
@@ -25,7 +26,7 @@ class Lab:
 
     def report(self, **cards_by_node):
         for name, cards in cards_by_node.items():
-            self.activity.record(self.state.fleet.row(name), cards, self.now_ms)
+            self.activity.record(self.state, name, CardReport(cards), self.now_ms)
 
     def idle_ms(self, allocation_id=1):
         rows = np.array([self.state.allocations.row(allocation_id)])
@@ -59,6 +60,34 @@ def test_time_before_the_grant_does_not_count():
     lab.now_ms += 20_000
     assert lab.idle_ms() == 59_000
     assert not lab.ending()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "idle_ms"),
+    [(0, 1000, 10_000), (1000, 2000, 10_000), (2000, 1000, 10_000), (1000, 1000, HOUR)],
+)
+def test_time_counts_from_a_resize_that_changes_the_cards(before, after, idle_ms):
+    lab = Lab(allocate(cpu=500, **{"gpu": before} if before else {}), age_ms=HOUR + 10_000)
+    lab.harness.advance(HOUR)
+    token = lab.state.allocations.get(lab.state.allocations.row(1), "token")
+    lab.harness.submit(Resize(1, token, "a", vector({"cpu": 1000, "gpu": after})))
+    lab.report(x=[HOUR, HOUR])
+    assert lab.idle_ms() == idle_ms
+    assert lab.ending() == [1] * (idle_ms == HOUR)
+
+
+def test_time_since_the_reading_does_not_count():
+    lab = Lab(allocate(gpu=1000), age_ms=62_000)
+    lab.activity.record(lab.state, "x", CardReport([HOUR, HOUR], age_ms=3000), lab.now_ms)
+    assert lab.idle_ms() == 59_000
+
+
+@pytest.mark.parametrize(("uuids", "idle_ms"), [("GPU-a,GPU-b", HOUR), ("GPU-b,GPU-a", UNKNOWN)])
+def test_report_counts_only_if_its_cards_have_the_same_numbers(uuids, idle_ms):
+    attributes = ("gpu.indices", "0,1"), ("gpu.uuids.0", "GPU-a,GPU-b")
+    lab = Lab(node("z", ("A", "A"), attributes=attributes), allocate(gpu=2000, gpu_models=("A",)))
+    lab.activity.record(lab.state, "z", CardReport([HOUR, HOUR], uuids), lab.now_ms)
+    assert lab.idle_ms() == idle_ms
 
 
 def test_shared_card_and_silent_reporter_are_unknown():
@@ -104,7 +133,7 @@ def test_leader_logs_no_report_and_lets_work_resume_after_an_election(run):
         entries = len(replica.applied)
         for seconds in range(0, 40, 5):
             assert (len(replica.applied) > entries) == (seconds > 30), seconds
-            replica.ticker.record_idle_gpus({"x": [HOUR]})
+            replica.ticker.record_idle_gpus({"x": CardReport([HOUR])})
             await replica.clock.advance(5 if seconds != 25 else 2, step=0.5)
         assert ["Terminate"] in replica.commands
         await replica.close()

@@ -11,6 +11,7 @@ import time
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.api.gpu_cards import card_attributes
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, quotas_pb2
 from tools.bench.large.large import BASELINE, list_trees
 from tools.bench.profiling.machine import cpu_seconds
@@ -78,9 +79,18 @@ async def _load(client: Client, names: list[str], *, has_timeout: bool) -> None:
     await client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[quota]))
     request = allocator_pb2.AllocateRequest(agent_id="lab_1", resources={"gpu": 1_000}, count=CARDS)
     for name in names:
-        node = fleet_pb2.RegisterNodeRequest(node_id=name, static=True, devices=["A100"] * CARDS)
+        node = fleet_pb2.RegisterNodeRequest(
+            node_id=name,
+            static=True,
+            devices=["A100"] * CARDS,
+            attributes=card_attributes(list(map(str, range(CARDS))), _uuids(name)),
+        )
         await client.fleet.register_node(node)
         await client.allocator.allocate(request)
+
+
+def _uuids(name: str) -> list[str]:
+    return [f"GPU-{name}-{number}".ljust(40, "0") for number in range(CARDS)]
 
 
 async def _send_rounds(
@@ -98,6 +108,7 @@ async def _send_rounds(
         use.busy_devices.extend(range(CARDS))
         if reports_idleness:
             use.idle_ms.extend([0, _HOUR_MS // 2] * (CARDS // 2))
+            use.idle_cards = ",".join(_uuids(name))
         calls.append(asyncio.create_task(client.fleet.heartbeat(request)))
     await asyncio.gather(*calls)
 
