@@ -59,6 +59,7 @@ SLOW_PATH_COLUMNS: Final = (
     "replacement",
     "replaces",
     "exceeds_quota",
+    "devices_changed_ms",
 )
 """Allocation columns that must all be 0 for the kernel to release the row."""
 

@@ -94,8 +94,9 @@ def _own_times(state: State, readings: CardReadings, rows: Column) -> Column:
     cards = _least_idle(np.where(is_held, readings.idle_ms[nodes], _NO_CARD))
     has_unreported = np.bitwise_count(devices.astype(np.uint64)) > is_held.sum(axis=1)
     cards[has_unreported & (cards != 0)] = UNKNOWN
-    # The time before the grant belongs to another holder.
-    held_ms = np.maximum(readings.at_ms[nodes] - columns["granted_ms"][rows], 0)
+    # The time before it got its cards belongs to another holder.
+    since_ms = np.maximum(columns["granted_ms"][rows], columns["devices_changed_ms"][rows])
+    held_ms = np.maximum(readings.at_ms[nodes] - since_ms, 0)
     times[is_measured] = np.minimum(cards, held_ms)
     return times
 

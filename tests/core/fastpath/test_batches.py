@@ -67,8 +67,8 @@ def test_every_state_attribute_is_handled(part):
 
 def test_every_allocation_column_is_handled():
     """A new column must be handled in `eligibility.SLOW_PATH_COLUMNS` and in `commit`."""
-    assert list(AllocationTable().table.columns)[-1] == "exceeds_quota"
-    assert len(AllocationTable().table.columns) == 34
+    assert list(AllocationTable().table.columns)[-1] == "devices_changed_ms"
+    assert len(AllocationTable().table.columns) == 36
 
 
 @pytest.fixture(params=[False, True], ids=["", "little at a time"])

@@ -21,6 +21,7 @@ Snapshots store the column names, so some terse ones remain:
 - `end_imposed` and `shared_draw` are the flags of `Granted`. The first is cleared with the end, and the
   second with `reservation_id`.
 - `exceeds_quota` is the flag of `Resized`. It stays set, and passes to a migration's replacement.
+- `devices_changed_ms` is the time of the last resize that changed its GPUs, or 0.
 - `kind_count` is the number of parts. `kinds`, `amounts` and `suppliers` have one position per part.
 
 `table.columns` holds the numpy arrays, for work on many rows. `table.cells` holds memoryviews of the same
@@ -83,6 +84,7 @@ ColumnName = Literal[
     "shared_draw",
     "exceeds_quota",
     "moves_for_drain",
+    "devices_changed_ms",
 ]
 """The table's columns. Snapshots store their names and order, so only append."""
 
@@ -101,6 +103,7 @@ _APPENDED = (
     "shared_draw",
     "exceeds_quota",
     "moves_for_drain",
+    "devices_changed_ms",
 )
 """Optional columns, omitted from snapshots when all zero."""
 # These pick several columns at once from `table.columns` or `table.cells`.
