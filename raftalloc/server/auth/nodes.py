@@ -40,6 +40,20 @@ def check_reported(state: State, authority: Authority, node_ids: Iterable[str]) 
     return tuple(unowned)
 
 
+def may_report_idleness(state: State, authority: Authority, node_id: str) -> bool:
+    """Return whether to believe a caller that has passed `check_reported`, since idle times end work.
+
+    Any node principal can acquire a node that an administrator has only described. So unless the caller
+    manages the node, the machine must have registered itself.
+    """
+    node = state.fleet.find(node_id)
+    if node is None:
+        return False
+    if authority.manages_all_nodes or node.discovered_by in (PROGRAM, AGENT):
+        return True
+    return authority.also_has(state, MANAGE_NODES, node_target(state, node_id))
+
+
 def acquired_by_registration(
     state: State, authority: Authority, command: RegisterNode | MergeNode
 ) -> tuple[str, ...]:

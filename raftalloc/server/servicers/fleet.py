@@ -34,7 +34,12 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.server import validation
-from raftalloc.server.auth.nodes import acquired_by_registration, check_registration, check_reported
+from raftalloc.server.auth.nodes import (
+    acquired_by_registration,
+    check_registration,
+    check_reported,
+    may_report_idleness,
+)
 from raftalloc.server.convert import (
     node_assignments,
     node_columns,
@@ -243,7 +248,11 @@ class FleetServicer:
                 problem = f"{node_id} is a provider"
                 remedy = "report measured load only for nodes"
                 raise InvalidRequest(f"measured[{index}].node_id", problem, remedy)
-        idle_ms = requests.parse_idle_gpus(request)
+        idle_ms = {
+            node_id: cards
+            for node_id, cards in requests.parse_idle_gpus(request).items()
+            if may_report_idleness(self._engine.state, call.authority, node_id)
+        }
         unowned = check_reported(self._engine.state, call.authority, (*node_ids, *measured))
         unknown = self._ticker.heartbeat(node_ids, measured, requests.parse_busy_devices(request))
         self._ticker.record_idle_gpus(idle_ms)

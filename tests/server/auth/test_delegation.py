@@ -4,7 +4,14 @@ import asyncio
 
 import pytest
 
-from raftalloc.api.v1 import access_pb2, admin_pb2, fleet_pb2, quotas_pb2, reservations_pb2
+from raftalloc.api.v1 import (
+    access_pb2,
+    admin_pb2,
+    allocator_pb2,
+    fleet_pb2,
+    quotas_pb2,
+    reservations_pb2,
+)
 from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.core.model import required_rules
 from raftalloc.errors import Forbidden, RaftallocError
@@ -260,6 +267,30 @@ def test_second_machine_cannot_take_the_node_of_an_administrator(source):
             await heartbeat(second, "n")
         (node,) = (await harness.admin.fleet.list_nodes()).nodes
         assert node.capacity["memory"] == 24
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("has_registered", [False, True])
+def test_idle_times_of_a_node_principal_count_only_for_a_machine_that_registered(has_registered):
+    async def scenario(harness):
+        host = await harness.as_principal("host", "node")
+        node = fleet_pb2.RegisterNodeRequest(node_id="n", devices=["T4"], static=True)
+        await harness.admin.fleet.register_node(node)
+        if has_registered:
+            await merge(host, "SOURCE_AGENT")
+        await harness.admin.allocator.allocate(
+            allocator_pb2.AllocateRequest(
+                agent_id="a", resources={"gpu": 1000}, duration_ms=HOUR_MS
+            )
+        )
+        report = {"node_id": "n", "idle_ms": [HOUR_MS]}
+        for _ in range(2):  # The first heartbeat makes it the owner.
+            await host.fleet.heartbeat(
+                fleet_pb2.HeartbeatRequest(node_ids=["n"], measured=[report])
+            )
+        (held,) = (await harness.admin.allocator.list(allocator_pb2.ListRequest())).allocations
+        assert held.HasField("gpu_idle_ms") == has_registered
 
     run(scenario)
 
