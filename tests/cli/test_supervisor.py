@@ -50,6 +50,7 @@ def supervise(monkeypatch):
             expires_at=None,
             end_imposed=False,
             preempt_at=None,
+            preempt_reason="",
             lost=None,
             renew=AsyncMock(),
             wait_moved=AsyncMock(return_value=move) if move else asyncio.Event().wait,

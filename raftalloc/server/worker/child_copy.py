@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import gc
 import os
-import pickle
 import resource
 import signal
 from time import process_time
-from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final
+
+import msgpack
 
 from raftalloc.core.scheduler.order.ranking_resources import index as resource_index
+from raftalloc.server.worker_errors import deserialize_error, serialize_error
 from raftalloc.service.reads.whatif import run_on_copy
 
 if TYPE_CHECKING:
@@ -21,15 +23,13 @@ if TYPE_CHECKING:
 
     from raftalloc.core.state.root import State
 
-Result = TypeVar("Result")
-
 SMALL_STATE: Final = 300
 """The number of nodes and pending requests up to which decoding costs less than a process."""
 _PARENT_CHECK_SECONDS: Final = 0.1
 
 
-def run_in_child(state: State, task: Callable[[State], Result]) -> Result:
-    """Return what `task` makes of a disposable copy of the state, or raise its exception."""
+def run_in_child(state: State, task: Callable[[State], bytes]) -> bytes:
+    """Return what `task` makes of a disposable copy of the state, or raise its error."""
     if state.node_count() + state.pending_count() <= SMALL_STATE:
         return run_on_copy(state, task)
     # Every child would otherwise repeat this work at its first entry.
@@ -51,9 +51,9 @@ def run_in_child(state: State, task: Callable[[State], Result]) -> Result:
     os.waitpid(child, 0)
     if not reply:
         raise ChildProcessError("the simulation's process ended without a result")
-    outcome: Result | Exception = pickle.loads(reply)
-    if isinstance(outcome, Exception):
-        raise outcome
+    outcome: bytes | tuple[str, object] = msgpack.unpackb(reply)
+    if not isinstance(outcome, bytes):
+        raise deserialize_error(*outcome)
     return outcome
 
 
@@ -68,13 +68,13 @@ def _exit_with(parent: int) -> None:
     signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_SECONDS, _PARENT_CHECK_SECONDS)
 
 
-def _send_outcome(writer: BinaryIO, state: State, task: Callable[[State], object]) -> None:
+def _send_outcome(writer: BinaryIO, state: State, task: Callable[[State], bytes]) -> None:
     gc.disable()  # A collection would touch, and so copy, every page.
     try:
-        outcome = task(state)
+        outcome: object = task(state)
     except Exception as error:  # noqa: BLE001 - the parent raises it
-        outcome = error
-    writer.write(pickle.dumps(outcome))
+        outcome = serialize_error(error)
+    writer.write(msgpack.packb(outcome))
     writer.flush()
 
 

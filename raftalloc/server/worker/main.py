@@ -103,8 +103,7 @@ class QueryWorker:
                     ),
                 )
             case "forecast":
-                targets, request, now_ms = arguments
-                found = forecast(self._replayer.state, targets, request, now_ms, self._run)
+                found = forecast(self._replayer.state, *arguments, run=self._run)
                 return msgpack.packb(found.pack())
             case "ranges":
                 packed, targets, request, now_ms = arguments

@@ -14,6 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+import msgpack
 import numpy as np
 
 from raftalloc.core.codec import entries
@@ -176,6 +177,7 @@ def forecast(
     targets: Iterable[int] = (),
     request: bytes = b"",
     now_ms: int = 0,
+    *,
     run: CopyRunner = run_on_copy,
 ) -> Forecast:
     """Predict starts for `targets`, or all pending requests, without modifying the state.
@@ -185,9 +187,14 @@ def forecast(
     """
     if state.recovery.paused_index:
         return _without_simulation(state.index, state.now_ms, {}, PAUSED)
-    if request:
-        return run(state, lambda copy: _forecast_hypothetical(copy, request, now_ms))
-    return run(state, lambda copy: _simulate(copy, targets))
+
+    def predict(copy: State) -> bytes:
+        found = (
+            _forecast_hypothetical(copy, request, now_ms) if request else _simulate(copy, targets)
+        )
+        return bytes(msgpack.packb(found.pack()))
+
+    return Forecast.unpack(msgpack.unpackb(run(state, predict)))
 
 
 def _simulate(state: State, targets: Iterable[int]) -> Forecast:

@@ -28,6 +28,7 @@ intervals between their starts, and ends by any planned start. There is no such 
 from __future__ import annotations
 
 import heapq
+import json
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -116,6 +117,13 @@ class StartRanges:
         return cls(index, {request_id: StartRange(*each) for request_id, each in ranges}, unknown)
 
 
+class _Trial(NamedTuple):
+    """The times at which requests started, or timed out, in one simulation."""
+
+    starts: dict[int, int]
+    timeouts: dict[int, int]
+
+
 def predict_ranges(
     state: State,
     recent: RecentWork,
@@ -134,12 +142,13 @@ def predict_ranges(
         return StartRanges(state.index, unknown=PAUSED)
     if request:
 
-        def predict_submitted(copy: State) -> StartRange:
+        def predict_submitted(copy: State) -> bytes:
             request_id = forecast.submit_hypothetical(copy, request, now_ms)
             ranges = predict_ranges(copy, recent, [request_id], cpu_clock=cpu_clock, run=run)
-            return ranges.get(request_id)
+            return json.dumps(ranges.get(request_id)).encode()
 
-        return StartRanges(state.index, {HYPOTHETICAL: run(state, predict_submitted)})
+        found = StartRange(*json.loads(run(state, predict_submitted)))
+        return StartRanges(state.index, {HYPOTHETICAL: found})
     if not _has_history(state, recent):
         return StartRanges(state.index, unknown=NO_HISTORY)
     pending = [each for each in targets if each in state.queue.requests]
@@ -169,26 +178,28 @@ def _run_trials(
     now_ms: int,
     cpu_clock: Callable[[], float],
     run: CopyRunner,
-) -> list[Simulation]:
+) -> list[_Trial]:
     # Seeded by the request, so that asking again does not change the answer by chance alone.
     rng = default_rng(targets[0])
     arrivals = _recent_requests(state, recent, rng)
 
-    def run_trial(copy: State) -> tuple[Simulation, Generator]:
+    def run_trial(copy: State) -> bytes:
         repeated = _repeat(arrivals, now_ms, rng.random())
         fork = _SampledFork(copy, now_ms, recent, repeated, rng, cpu_clock)
         trial = Simulation(copy, targets)
         trial.run(fork, BUCKET_VISITS_MAX)
-        return trial, rng  # It may have advanced in another process.
+        times = [*trial.starts.items()], [*trial.timeouts.items()]
+        # The generator may advance in another process. Its state is too wide for msgpack.
+        return json.dumps([*times, trial.visits, rng.bit_generator.state]).encode()
 
-    trials: list[Simulation] = []
+    trials: list[_Trial] = []
     cost = 0
     started = cpu_clock()
     count = TRIALS[0]
     while len(trials) < count:
-        trial, rng = run(state, run_trial)
-        trials.append(trial)
-        cost += trial.visits + state.live_count() // _ALLOCATIONS_PER_VISIT
+        starts, timeouts, visits, rng.bit_generator.state = json.loads(run(state, run_trial))
+        trials.append(_Trial(dict(starts), dict(timeouts)))
+        cost += visits + state.live_count() // _ALLOCATIONS_PER_VISIT
         is_cheap = cost <= CHEAP_COST and cpu_clock() - started <= CPU_SECONDS_MAX
         if len(trials) == TRIALS[0] and is_cheap:
             count = TRIALS[1]
@@ -198,7 +209,7 @@ def _run_trials(
     return trials
 
 
-def _summarize(trials: list[Simulation], request_id: int, now_ms: int) -> StartRange:
+def _summarize(trials: list[_Trial], request_id: int, now_ms: int) -> StartRange:
     starts = sorted(trial.starts.get(request_id, inf) for trial in trials)
     median = starts[len(starts) // 2]
     tenth = (len(starts) + 1) // 10

@@ -10,8 +10,9 @@ A fork limits its entries and events; `past_states.py` also enforces a time limi
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
@@ -19,13 +20,12 @@ from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.service import series
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
 
-Result = TypeVar("Result")
+CopyRunner = Callable[["State", Callable[["State"], bytes]], bytes]
+"""Calls a task with a copy of the state, which it may change, and returns its encoded result."""
 
 ENTRIES_MAX: Final = 50_000
 EVENTS_MAX: Final = 200_000
@@ -47,17 +47,11 @@ class StepResult:
     """(index, time in ms, event), in order."""
 
 
-class CopyRunner(Protocol):
-    """Calls a task with a copy of the state, which the task may change. Only its result is kept."""
-
-    def __call__(self, state: State, task: Callable[[State], Result]) -> Result: ...
-
-
 def copy_state(state: State) -> State:
     return entries.decode_state(entries.encode_state(state))
 
 
-def run_on_copy(state: State, task: Callable[[State], Result]) -> Result:
+def run_on_copy(state: State, task: Callable[[State], bytes]) -> bytes:
     return task(copy_state(state))
 
 

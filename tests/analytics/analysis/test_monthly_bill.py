@@ -19,28 +19,13 @@ from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.model import commands
 from raftalloc.core.model.accounting.costs import ReportUse
-from raftalloc.server.convert.costs import prices_to_proto
-from raftalloc.server.worker.analysis_tasks import analyze
+from tests.analytics.analysis.bills import NOVEMBER, at_ms, bill
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
 from tests.analytics.rollups.support import totals
 from tests.core.support.budgets import set_prices, set_quota, spent
 from tests.core.support.commands import allocate, node, quota, reserve
 
 LIMITS = Limits(days=400, event_days=7)
-NOVEMBER = 28 * DAY
-"""2024-11-01 in UTC."""
-
-
-def bill(log, by="team", **fields):
-    messages = pb.CostRequest(by=by, **fields), prices_to_proto(log.state.prices)
-    data = analyze(
-        Reader(log.fold, 0), "cost", View(), *(each.SerializeToString() for each in messages)
-    )
-    return pb.CostResponse.FromString(data)
-
-
-def at_ms(seconds):
-    return EPOCH_MS + seconds * 1000
 
 
 def test_charged_idle_and_out_of_service_cost_add_up_to_the_fleet():

@@ -17,8 +17,8 @@ from raftalloc.analytics.rollups.report import build_report
 from raftalloc.cli.commands.analyze.records import write_cost
 from raftalloc.core.model.commands import Resize
 from raftalloc.values.zones import list_days
+from tests.analytics.analysis.bills import NOVEMBER, at_ms, bill
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, RecordedLog
-from tests.analytics.analysis.test_monthly_bill import NOVEMBER, at_ms, bill
 from tests.core.support.budgets import set_prices
 from tests.core.support.commands import allocate, node, quota, reserve
 

@@ -37,6 +37,7 @@ YEAR_2090_MS = 3_786_912_000_000
 NOT_SETTINGS = {"idempotency", "version", "digest", "deleted", "merge", "built_in", "strict"}
 NOT_SETTINGS |= {"implicit_quota"}  # It skips a check, and is not stored.
 NOT_SETTINGS |= {"is_date_implied"}  # A file gives each price its date.
+NOT_SETTINGS |= {"id"}  # The cluster assigns it.
 CONVERTERS = {
     fleet_pb2.RegisterNodeRequest: requests.parse_register_node,
     reservations_pb2.ReserveRequest: reservations.parse_reserve,
@@ -106,6 +107,7 @@ EXAMPLES = {
         },
     ),
     "durations": quota(allowance={"default_duration_ms": 1, "max_duration_ms": DAY_MS}),
+    "GPU idle timeout": quota(allowance={"gpu_idle_timeout_ms": DAY_MS}),
     "nominal from parent": quota(allowance={"nominal_from_parent": True}),
     "default quota": quota("default", allowance={"refuse_unknown": True}),
     "rolling budget": budget(

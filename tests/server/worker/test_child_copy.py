@@ -9,13 +9,12 @@ import pytest
 
 from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.model.commands import Release
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest, Rejected, ReplicaFailed
 from raftalloc.server.worker import child_copy
 from raftalloc.server.worker.child_copy import cpu_seconds, run_in_child
 from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, forecast
 from raftalloc.service.reads.start_ranges import predict_ranges
-from raftalloc.service.reads.whatif import TooMuch
 from tests.analytics.analysis.recorded import DAY, RecordedLog
 from tests.core.support.commands import allocate, node
 from tests.service.reads.start_workload import recent_work
@@ -60,8 +59,6 @@ def test_answers_equal_those_from_a_copy_and_the_state_is_unchanged(log, encoded
     [
         InvalidRequest("event_sequence", "is too large", "use 0"),
         Rejected("NOT_FOUND", "no such event", field="id", remedy="list them", numbers={"id": 7}),
-        TooMuch("too many steps"),
-        MemoryError(),
     ],
 )
 def test_an_error_reaches_the_caller(log, error):
@@ -73,11 +70,16 @@ def test_an_error_reaches_the_caller(log, error):
     assert serialize_error(raised.value) == serialize_error(error)
 
 
+def test_an_unexpected_error_is_a_failure_that_names_it(log):
+    with pytest.raises(ReplicaFailed, match="ZeroDivisionError"):
+        run_in_child(log.state, lambda _: 1 // 0)
+
+
 def test_a_large_result_arrives_and_leaves_no_process_or_descriptor(log):
     descriptors = psutil.Process().num_fds()
-    child, data = run_in_child(log.state, lambda _: (os.getpid(), bytes(1 << 20)))
+    data = run_in_child(log.state, lambda _: (b"%d" % os.getpid()).ljust(1 << 20))
     assert len(data) == 1 << 20
-    assert not psutil.pid_exists(child)
+    assert not psutil.pid_exists(int(data))
     assert psutil.Process().num_fds() <= descriptors
 
 
@@ -101,6 +103,7 @@ def test_cpu_time_includes_that_of_children(log):
     def spin(_state):
         while time.process_time() < 0.05:
             pass
+        return b""
 
     before = cpu_seconds()
     run_in_child(log.state, spin)

@@ -15,11 +15,11 @@ from raftalloc.api.v1 import audit_pb2
 from raftalloc.audit.archive import SET_ASIDE_PREFIX, find_gaps, merge_replicas, select_period
 from raftalloc.audit.records import RecordFilter, block_records
 from raftalloc.cli import output
+from raftalloc.cli.arguments import output_file
 from raftalloc.cli.commands.audit import formats
 from raftalloc.cli.commands.audit.formats import RecordPrinter
 from raftalloc.cli.commands.audit.options import Selection
 from raftalloc.cli.commands.audit.verify import open_archive, verify
-from raftalloc.cli.arguments import output_file
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
