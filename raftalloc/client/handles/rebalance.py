@@ -27,14 +27,14 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     types_pb2,
 )
-from raftalloc.client.batching.listing import list_live
+from raftalloc.client.handles.live_allocations import list_live
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from raftalloc.client.batching.listing import LiveAllocations
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.live_allocations import LiveAllocations
 
 MILLION: Final = 1_000_000
 GAIN_MIN_PPM: Final = 1_000

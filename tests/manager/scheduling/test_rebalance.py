@@ -6,8 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc import Constraint, Operator, ResourceRequest
-from raftalloc.client.batching import listing
-from raftalloc.client.handles import rebalance
+from raftalloc.client.handles import live_allocations, rebalance
 
 if TYPE_CHECKING:
     from raftalloc import ResourceManager
@@ -96,8 +95,8 @@ def test_plan_builds_messages_only_for_the_fullest_nodes(run, embedded, monkeypa
         decode = allocation_decoder(columns)
         return lambda row: decoded.add(columns.id[row]) or decode(row)
 
-    monkeypatch.setattr(listing, "allocation_decoder", recording_decoder)
-    monkeypatch.setattr(listing, "PAGE_ROWS", 4)
+    monkeypatch.setattr(live_allocations, "allocation_decoder", recording_decoder)
+    monkeypatch.setattr(live_allocations, "PAGE_ROWS", 4)
     monkeypatch.setattr(rebalance, "CANDIDATE_NODES", 1)
 
     async def scenario():
