@@ -88,7 +88,7 @@ def test_balanced_fleet_needs_no_moves(run, embedded):
 
 def test_plan_builds_messages_only_for_the_fullest_nodes(run, embedded, monkeypatch):
     decoded = set()
-    allocation_decoder = listing.allocation_decoder
+    allocation_decoder = live_allocations.allocation_decoder
 
     def recording_decoder(columns):
         assert not columns.others, "the replica built messages"
