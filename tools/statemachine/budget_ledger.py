@@ -5,9 +5,11 @@ Work with a duration never overspends. Open-ended work does so by at most what i
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from itertools import chain
 
 from raftalloc.core.model import events
 from raftalloc.core.model.quotas.calendars import DAY_MS
@@ -31,11 +33,10 @@ class Run:
     end_ms: int = 0
     has_notice: bool = False
 
-    def spending(self, kind: str, from_ms: int, until_ms: int) -> Fraction:
-        """Return the unit-seconds that this run spends within an interval."""
-        overlap_ms = max(0, min(self.end_ms or until_ms, until_ms) - max(self.start_ms, from_ms))
+    def rate(self, kind: str) -> Fraction:
+        """Return the unit-seconds that this run spends in a millisecond."""
         per_ms = self.price * _NANOS_PER_CORE_HOUR if kind == COST else Fraction(1, SECOND_MS)
-        return self.millicores * overlap_ms * per_ms
+        return self.millicores * per_ms
 
 
 class BudgetLedger:
@@ -110,16 +111,37 @@ class BudgetLedger:
             if each.quota in quotas and workflow in ("", each.workflow)
         ]
         counted = [each for each in runs if not (each.is_open_ended and each.has_notice)]
-        open_ended = [each for each in runs if each.is_open_ended]
-        for from_ms, until_ms in _periods(budget, runs, now_ms):
-            spent = sum(each.spending(budget.kind, from_ms, until_ms) for each in counted)
-            # A notice comes at the next whole millisecond.
-            late = sum(
-                each.spending(budget.kind, each.start_ms, each.start_ms + 1) for each in open_ended
-            )
+        # A notice comes at the next whole millisecond.
+        late = sum(
+            each.rate(budget.kind)
+            for each in runs
+            if each.is_open_ended and each.end_ms != each.start_ms
+        )
+        periods = list(_periods(budget, runs, now_ms))
+        spent_by = _running_totals(counted, budget.kind, chain.from_iterable(periods))
+        for from_ms, until_ms in periods:
+            spent = spent_by[until_ms] - spent_by[from_ms]
             assert spent <= budget.amount + late, (
                 f"{float(spent)} spent of {budget} from {from_ms} to {until_ms} {workflow}"
             )
+
+
+def _running_totals(runs: list[Run], kind: str, times: Iterable[int]) -> dict[int, Fraction]:
+    """Return the spending up to each time, in one pass: requeued work can have thousands of runs."""
+    rate_changes: defaultdict[int, Fraction] = defaultdict(Fraction)
+    for run in runs:
+        rate_changes[run.start_ms] += run.rate(kind)
+        if run.end_ms:
+            rate_changes[run.end_ms] -= run.rate(kind)
+    totals = {}
+    spent = rate = Fraction()
+    previous_ms = 0
+    for at_ms in sorted({*rate_changes, *times}):
+        spent += rate * (at_ms - previous_ms)
+        totals[at_ms] = spent
+        rate += rate_changes[at_ms]
+        previous_ms = at_ms
+    return totals
 
 
 def _periods(budget: Budget, runs: list[Run], now_ms: int) -> Iterator[tuple[int, int]]:
