@@ -97,17 +97,25 @@ class Call:
     allocation: ref[Allocation]
     """Weak, because every task that the call starts inherits this object."""
 
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Make this the call that `current_allocation` reads."""
-        outer = CURRENT_CALL.get()
-        CURRENT_CALL.set(self)
-        try:
-            yield
-        finally:
-            # A framework may end a block in another context, where `reset` would fail.
-            if CURRENT_CALL.get() is self:
-                CURRENT_CALL.set(outer)
+    def running(self) -> _Running:
+        """Make this the call that `current_allocation` reads, during a block."""
+        return _Running(self, CURRENT_CALL.get())
+
+
+@dataclass(slots=True)
+class _Running:
+    """Not a `contextmanager`, which sets an attribute of the function's error and so fails on a frozen one."""
+
+    call: Call
+    outer: Call | None
+
+    def __enter__(self) -> None:
+        CURRENT_CALL.set(self.call)
+
+    def __exit__(self, *_: object) -> None:
+        # A framework may end a block in another context, where `reset` would fail.
+        if CURRENT_CALL.get() is self.call:
+            CURRENT_CALL.set(self.outer)
 
 
 class Source(Protocol):

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import pytest
 
@@ -70,3 +71,24 @@ def test_call_outside_a_function_names_the_remedy(requires):
     requires(card)()
     with pytest.raises(InvalidRequest, match="`requires`"):
         card()
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+def fail():
+    raise FrozenError(1)
+
+
+def test_error_that_refuses_new_attributes_reaches_the_caller(run, requires):
+    async def fail_later():
+        fail()
+
+    with pytest.raises(FrozenError):
+        requires(fail)()
+    with pytest.raises(FrozenError):
+        run(requires(fail_later)())
+    with pytest.raises(FrozenError):
+        next(requires(lambda: (fail() for _ in "x"))())
