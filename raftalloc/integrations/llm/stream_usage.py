@@ -9,7 +9,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.integrations.llm.payload import JsonObject, as_object, parse_object
+from raftalloc.integrations.llm.payload import JsonObject, as_object, as_text, parse_object
 from raftalloc.integrations.llm.recent import Recent
 
 if TYPE_CHECKING:
@@ -19,6 +19,10 @@ _SKIPS: Final = 9
 _INVALID_STATUSES: Final = (400, 422)
 _LINE_BYTES_MAX: Final = 64 << 10
 _USAGE: Final = re.compile(rb'"usage"\s*:\s*\{')
+_OTHER_PARAMETER: Final = re.compile(r"messages|prompt|model|max_|tool|temperature|response_format")
+_OTHER_CAUSE: Final = re.compile(
+    r"context.?(length|size|window)|content.?(filter|policy)|raftalloc_error", re.IGNORECASE
+)
 _SIGNATURE: Final = re.compile(
     r"signature|\bsig(n|ned)?\b|hmac|hawk|digest|checksum|md5|sha-?\d", re.IGNORECASE
 )
@@ -44,6 +48,16 @@ def is_signed(headers: Mapping[str, str]) -> bool:
     scheme, has_scheme, _ = headers.get("authorization", "").partition(" ")
     names = [*headers, scheme] if has_scheme else headers
     return any(map(_SIGNATURE.search, names))
+
+
+def has_other_cause(rejection: bytes) -> bool:
+    """Check whether a rejection's body clearly blames something else, so that a resend would fail too."""
+    if b"stream_options" in rejection or b"include_usage" in rejection:
+        return False
+    body = parse_object(rejection)
+    error = as_object(body.get("error")) or body
+    cause = " ".join(as_text(error.get(name)) for name in ("type", "code", "message"))
+    return bool(_OTHER_PARAMETER.match(as_text(error.get("param"))) or _OTHER_CAUSE.search(cause))
 
 
 class UsageSupport:

@@ -50,6 +50,7 @@ _OUTER_SETTINGS: Final = (
     "timeout", "trust_env",
 )  # fmt: skip
 _SEND_ONLY: Final[dict[str, Any]] = {"stream": True, "auth": None, "follow_redirects": False}
+_BODY_SIZE_HEADERS: Final = ("content-length", "transfer-encoding")
 _LIMITER_SOURCES: Final = {
     SyncRateLimiter: "SyncResourceManager.rate_limiter()",
     RateLimiter: "ResourceManager.rate_limiter() or manager.asynchronous.rate_limiter()",
@@ -221,19 +222,24 @@ class _MeteredTransport:
         if not content:
             return None
         headers = request.headers.copy()
-        for name in ("content-length", "transfer-encoding"):
+        for name in _BODY_SIZE_HEADERS:
             headers.pop(name, None)
-        asking = self.http.Request(
-            "POST", url, headers=headers, content=content, extensions=request.extensions
-        )
+        asking = self.http.Request("POST", url, headers=headers, content=content)
+        asking.extensions = request.extensions  # The constructor would copy them.
         return _UsageRequest(asking, key)
 
     def _raised_for_usage_option(self, error: Exception, key: str) -> bool:
         """Check whether a hook or a transport raised what may be a rejection of the option."""
         response = find_response(self.http, error)
-        return response is not None and self.meter.usage_support.needs_resend(
-            key, response.status_code
-        )
+        if response is None or stream_usage.has_other_cause(response.content):
+            return False
+        return self.meter.usage_support.needs_resend(key, response.status_code)
+
+    def _keep_if_final(self, rejection: httpx2.Response) -> httpx2.Response | None:
+        """Return an unread copy of a rejection that has been read, unless the option may be at fault."""
+        if not stream_usage.has_other_cause(rejection.content):
+            return None
+        return self._with_body(rejection, self.http.ByteStream(rejection.content))
 
     def _plan(self, request: httpx2.Request) -> Plan | None:
         try:
@@ -326,6 +332,7 @@ class _Transport(_MeteredTransport):
         if asking is None:
             return self._attempt(request)
         if response := self._attempt_with_usage(*asking):
+            _copy_headers(asking.request, request)
             return response
         response = self._attempt(request)
         if response.is_success:
@@ -341,8 +348,8 @@ class _Transport(_MeteredTransport):
                 return None
             raise
         if self.meter.usage_support.needs_resend(key, response.status_code):
-            response.close()
-            return None
+            response.read()
+            return self._keep_if_final(response)
         if response.is_success:
             body = _derive(FilteredBody, self.http.SyncByteStream)(response)
             return self._with_body(response, body)
@@ -391,6 +398,7 @@ class _AsyncTransport(_MeteredTransport):
         if asking is None:
             return await self._attempt(request)
         if response := await self._attempt_with_usage(*asking):
+            _copy_headers(asking.request, request)
             return response
         response = await self._attempt(request)
         if response.is_success:
@@ -408,8 +416,8 @@ class _AsyncTransport(_MeteredTransport):
                 return None
             raise
         if self.meter.usage_support.needs_resend(key, response.status_code):
-            await response.aclose()
-            return None
+            await response.aread()
+            return self._keep_if_final(response)
         if response.is_success:
             body = _derive(AsyncFilteredBody, self.http.AsyncByteStream)(response)
             return self._with_body(response, body)
@@ -450,6 +458,14 @@ class _AsyncTransport(_MeteredTransport):
 
     async def aclose(self) -> None:
         await self.wrapped.aclose()
+
+
+def _copy_headers(sent: httpx2.Request, original: httpx2.Request) -> None:
+    """Show the caller what hooks have added to the copy of its request."""
+    headers = sent.headers.copy()
+    for name in _BODY_SIZE_HEADERS:
+        headers.pop(name, None)
+    original.headers.update(headers)
 
 
 def _form_fields(request: httpx2.Request) -> JsonObject:

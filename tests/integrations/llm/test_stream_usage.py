@@ -9,6 +9,7 @@ import openai
 import pytest
 
 from raftalloc import RateLimiter, SyncRateLimiter
+from raftalloc.errors import Rejected
 from raftalloc.integrations.llm import meter, rate_limited
 from tests.integrations.llm.support import (
     NO_ROOTS,
@@ -21,7 +22,7 @@ from tests.integrations.llm.support import (
     recording,
     settled,
 )
-from tools.support.mock_provider.replies import Reply, error_reply, stream_reply
+from tools.support.mock_provider.replies import Reply, error_reply, json_reply, stream_reply
 
 pytestmark = pytest.mark.slow
 ANSWER = {"choices": [{"index": 0, "delta": {"content": "Yes."}, "finish_reason": "stop"}]}
@@ -140,6 +141,43 @@ def test_other_error_is_resent_and_does_not_turn_the_option_off(provider, limite
     assert bills(limiter)[-1:] == EXACT
     fail()
     assert provider.statuses == {400: 4, 200: 1}
+
+
+@pytest.mark.parametrize(
+    ("error", "attempts"),
+    [
+        ({"message": "bad", "param": "messages[0].role"}, 1),
+        ({"message": "This model's maximum context length is 8192 tokens", "param": None}, 1),
+        ({"message": "filtered", "code": "content_filter"}, 1),
+        ({"message": "bad", "param": "stream_options"}, 2),
+        ({"message": "stream_options is not supported", "param": "model"}, 2),
+        ({"message": "bad", "param": "body"}, 2),
+    ],
+)
+def test_error_that_blames_the_call_itself_is_not_resent(provider, limiter, error, attempts):
+    provider.script = lambda: json_reply({"error": error}, 400)
+    with pytest.raises(openai.BadRequestError) as raised:
+        read(provider, limiter)
+    assert raised.value.response.json() == {"error": error}
+    assert provider.statuses == {400: attempts}
+
+
+def test_call_that_is_not_admitted_asks_for_one_permit(provider, limiter):
+    limiter.acquire.side_effect = Rejected("BUDGET_EXCEEDED", "the budget is spent")
+    with pytest.raises(openai.BadRequestError, match="BUDGET_EXCEEDED"):
+        read(provider, limiter)
+    limiter.acquire.assert_called_once()
+
+
+def test_additions_of_a_hook_stay_on_the_request_of_a_stream(provider):
+    def stamp(request):
+        request.headers["x-trace"] = "abc"
+        request.extensions["started"] = 1
+
+    inner = httpx2.Client(verify=NO_ROOTS, event_hooks={"request": [stamp]})
+    request = read_raw(provider, rate_limited(inner, recording(SyncRateLimiter))).request
+    assert (request.headers.get("x-trace"), request.extensions.get("started")) == ("abc", 1)
+    assert request.headers["content-length"] == str(len(request.content))
 
 
 def test_one_rejection_of_the_option_does_not_turn_it_off_for_good(provider, limiter):
