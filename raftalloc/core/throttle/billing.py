@@ -52,7 +52,7 @@ def new_meter(route: Route, holder: str = "", principal: str = "") -> CallsBille
         route.agent_id,
         route.agent_type,
         route.workflow,
-        allocated=route.rank == ALLOCATION_RANK,
+        allocated=route.rank == ALLOCATION_RANK and not route.owes_requests,
     )
 
 

@@ -29,7 +29,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.model.throttling.throttle import Caller, Circuit, describe_limit
 from raftalloc.core.model.throttling.throttle_events import RateDrawn
-from raftalloc.core.quota.spending import find_tariffs
+from raftalloc.core.quota.spending import allocation_accounts, find_tariffs, request_kinds
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.buckets import Limit
@@ -61,6 +61,7 @@ class Route:
         agent_type: The caller's agent type, or its allocation's quota.
         escapes_budgets: Whether it named a type without a quota, and so may make no priced call.
         held_rate: Whether it goes through an allocation that the caller holds, but did not name.
+        owes_requests: Whether its requests spend budgets although they go through an allocation.
         alternatives: Further such routes, among which `held_rates` chooses.
     """
 
@@ -73,6 +74,7 @@ class Route:
     model: str = ""
     escapes_budgets: bool = False
     held_rate: bool = False
+    owes_requests: bool = False
     alternatives: tuple[Route, ...] = ()
 
     @property
@@ -127,7 +129,8 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     escapes_budgets = _escapes_budgets(state, caller)
     own = Circuit(caller.agent_type, caller.agent_id, caller.model)
 
-    def route_through(limits: list[str], *, held_rate: bool) -> Route:
+    def route_through(limits: list[str], allocation_id: int = 0) -> Route:
+        held_rate = allocation_id > 0
         return Route(
             provider,
             _with_slowed(provider, limits, own),
@@ -138,18 +141,20 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
             model=caller.model,
             escapes_budgets=escapes_budgets,
             held_rate=held_rate,
+            owes_requests=held_rate
+            and not _has_paid(state, allocation_id, name, caller, principal),
         )
 
     is_reserved = reserved_rate(state, name) > 0
     routes = [
-        route_through(_allocation_scopes(state, allocation_id, scopes), held_rate=True)
+        route_through(_allocation_scopes(state, allocation_id, scopes), allocation_id)
         for allocation_id in (_held_rates(state, name, caller, principal) if is_reserved else ())
     ]
     if scopes:
         # The rate that is granted to allocations is kept from callers without one.
         if is_reserved and provider.spec().rates:
             scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
-        routes.append(route_through(scopes, held_rate=False))
+        routes.append(route_through(scopes))
     if routes:
         *others, route = routes
         return replace(route, alternatives=tuple(others)) if others else route
@@ -167,6 +172,26 @@ def _held_rates(state: State, name: str, caller: Caller, principal: str) -> list
         first = state.now_ms // 1_000 * HELD_RATES_MAX
         ids = [ids[(first + offset) % len(ids)] for offset in range(HELD_RATES_MAX)]
     return [each for each in ids if name in granted_rates(state, each)]
+
+
+def _has_paid(state: State, allocation_id: int, name: str, caller: Caller, principal: str) -> bool:
+    """Return whether an allocation is charged to the caller's quotas and workflow budgets of requests.
+
+    One agent may call for several customers and workflows, and each has caps of its own.
+    """
+    row = state.allocations.row(allocation_id)
+    chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
+    if state.quotas.charged_row(caller.agent_type) not in chain:
+        return False
+    if not state.budgets.workflows:
+        return True
+    paid = [(quota, workflow) for quota, workflow, _ in allocation_accounts(state, chain, row)]
+    kinds = request_kinds(state, name)
+    payer = (name, principal, caller.model, caller.agent_type, caller.workflow_id, False)
+    owed = (
+        each for each in find_tariffs(state, payer) if not each.weights.keys().isdisjoint(kinds)
+    )
+    return all((each.quota, each.workflow) in paid for each in owed)
 
 
 def _allocation_scopes(state: State, allocation_id: int, configured: list[str]) -> list[str]:

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from raftalloc import RateLimited
+from raftalloc import RateLimited, Rejected
 
 
 @pytest.fixture
@@ -68,3 +68,22 @@ def test_budget_of_requests_pays_once(manager):
         manager.rate_limiter("own", agent_id="px_1").acquire(requests=500, timeout=5).settle()
     (budget,) = manager.get_quota_usage("px").budgets
     assert budget.spent <= 1 + 10 * (time.perf_counter() - started)
+
+
+@pytest.mark.parametrize(
+    ("caller", "limits", "rules"),
+    [
+        ({"agent_type": "acme"}, {}, {"budgets": {"api_quota.own": "3/day"}}),
+        ({"agent_type": "px", "workflow_id": "w"}, {}, {"workflow_budgets": {"api_quota.own": 3}}),
+        ({"agent_type": "acme"}, {"api_quota.own": 0}, {}),
+    ],
+)
+def test_held_rate_escapes_no_cap_that_its_allocation_is_outside_of(manager, caller, limits, rules):
+    manager.set_rate_limit("own", requests="600/min")
+    manager.set_quota(caller["agent_type"], limits, **rules)
+    with manager.acquire({"api_quota.own": 600}, agent_id="px_1", workflow_id="other"):
+        limiter = manager.rate_limiter("own", agent_id="px_1", **caller)
+        for _ in range(0 if limits else 3):
+            limiter.acquire(timeout=5).settle()
+        with pytest.raises(Rejected, match=r"quota (acme|px)"):
+            limiter.acquire(timeout=5)
