@@ -49,7 +49,12 @@ class KnownEnd:
         earliest_ms = 0 if message.replaces_id else message.expires_ms - message.lease_ttl_ms
         offset_s = leased_at - max(message.granted_ms, earliest_ms) / 1000
         is_exact = message.expires_ms != message.ends_ms and not message.replaces_id
-        self.clock_offset_s = offset_s if is_exact else min(offset_s, self.clock_offset_s)
+        # A renewal that an outage has delayed would bring every end forward by that delay.
+        is_confirmed = offset_s <= self.clock_offset_s <= offset_s + loop_time() - leased_at
+        if not is_exact:
+            self.clock_offset_s = min(offset_s, self.clock_offset_s)
+        elif not is_confirmed:
+            self.clock_offset_s = offset_s
 
     def watch(self, message: types_pb2.Allocation) -> None:
         """Apply the latest state of the allocation."""

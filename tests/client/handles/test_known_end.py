@@ -28,7 +28,7 @@ class Holder:
         self.ends_ms = ends_at and GRANTED_MS + 1000 * ends_at
         self.preempt_ms = 0
         self.cut_off_at = cut_off_at
-        self.reply_delay = 0
+        self.request_delay = self.reply_delay = 0
         self.renewals = 0
         self.reports = []
         outages = SimpleNamespace(is_client_closed=False)
@@ -68,6 +68,7 @@ class Holder:
         self.renewals += 1
         if self.now >= self.cut_off_at:
             await asyncio.sleep(3600)
+        await asyncio.sleep(self.request_delay)
         if (allocation := self.describe()).end_reason:
             raise Rejected("ALREADY_ENDED", "allocation 1 has already ended")
         await asyncio.sleep(self.reply_delay)
@@ -108,6 +109,18 @@ def test_holder_that_is_cut_off_is_warned_after_its_grace_period_or_earlier_end(
     holder.preempt_ms = GRANTED_MS + 6000
     holder.at(1, holder.receive_state)
     assert holder.first_report(20) == ("LEASE_UNCONFIRMED", pytest.approx(warned_at))
+
+
+@pytest.mark.parametrize(("request_delay", "clock_step"), [(6, 0), (0, 2), (0, -2)])
+def test_clock_offset_ignores_a_delayed_renewal_but_follows_a_step(request_delay, clock_step):
+    """`run` stops its job by this offset."""
+    holder = Holder()
+    holder.request_delay = request_delay
+    offsets = []
+    holder.at(1, lambda: setattr(holder, "started_at", holder.started_at + clock_step))
+    holder.at(16, lambda: offsets.append(holder.tracker.known_end.clock_offset_s))
+    holder.first_report(17)
+    assert offsets == [pytest.approx(holder.started_at - GRANTED_MS / 1000, abs=0.01)]
 
 
 def test_connected_holder_gets_the_real_reason():
