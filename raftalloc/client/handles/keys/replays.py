@@ -12,7 +12,7 @@ from raftalloc.api.v1 import allocator_pb2, notices_pb2
 from raftalloc.client.handles.keys.rejections import ended_refusal
 from raftalloc.client.handles.pending import ever_queued_part, live_members
 from raftalloc.client.handles.replacements import follow_migrations, with_replacements
-from raftalloc.errors import Rejected
+from raftalloc.errors import Forbidden, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,7 +41,10 @@ async def confirm_response(
     if is_pending and not members:
         return response
     if queued is not None and not is_pending:
-        members = await _read_dequeued(client, request, queued.request_id)
+        try:
+            members = await _read_dequeued(client, request, queued.request_id)
+        except Forbidden:  # Without `view`, the stored reply is all that the caller can learn.
+            return response
     live, refusal = await _find_live(client, request, members)
     if refusal and not (live or is_pending):
         raise Rejected(**asdict(refusal))
@@ -70,7 +73,6 @@ async def _read_dequeued(
     client: Client, request: allocator_pb2.AllocateRequest, request_id: int
 ) -> Sequence[types_pb2.Allocation]:
     """Return the live members of a request that has left the queue, or else the record of its end."""
-    # Unlike a listing, a poll needs no `view` permission.
     poll = await client.notices.wait_for_grant(
         notices_pb2.WaitForGrantRequest(request_id=request_id)
     )

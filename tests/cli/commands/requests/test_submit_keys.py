@@ -1,8 +1,12 @@
 """`submit --key` succeeds only while its grant is live."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
+
+from raftalloc.client.stubs.notices import NoticesService
+from raftalloc.errors import Forbidden
 
 
 def granted_id(result):
@@ -24,6 +28,15 @@ def test_a_repeat_fails_once_the_grant_has_ended(cli, replica, has_queued, follo
     result = cli(f"{line} {follow}", 1)
     assert "has already ended: TERMINATED" in result.stderr
     assert not result.stdout
+
+
+def test_a_role_without_view_gets_the_stored_reply_of_a_dequeued_request(cli, replica, monkeypatch):
+    replica.register_node("n", {"cpu": 1})
+    line = "submit cpu=1 -a job --wait 1m --key k"
+    with replica.acquire(cpu=1):
+        cli(line, 7)
+    monkeypatch.setattr(NoticesService, "wait_for_grant", AsyncMock(side_effect=Forbidden("view")))
+    assert "earlier request with this key" in cli(line, 7).output
 
 
 def test_a_repeat_follows_a_migration(cli, replica):
