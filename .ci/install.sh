@@ -62,6 +62,7 @@ install_servers() {
     have systemd-analyze || packages+=(systemd)
     have redis-server || packages+=(redis-server)
     have chromium || packages+=(chromium)
+    have jq || packages+=(jq)
     have curl || packages+=(curl)
     have node npm || packages+=(nodejs npm)
     have ip || packages+=(iproute2)

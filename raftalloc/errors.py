@@ -249,3 +249,14 @@ class OutcomeUnknown(RaftallocError):
 
 class ReplicaFailed(RaftallocError):
     """The replica stopped itself after an internal error or a disk failure."""
+
+
+def error_fields(error: RaftallocError) -> dict[str, str]:
+    """Return the `error` object that the CLI, the web UI and the HTTP API share."""
+    has_details = isinstance(error, Rejected | InvalidRequest)
+    return {
+        "code": error.code if isinstance(error, Rejected) else type(error).__name__,
+        "field": getattr(error, "field", "") if has_details else "",
+        "message": str(error.problem if isinstance(error, InvalidRequest) else error),
+        "remedy": getattr(error, "remedy", "") if has_details else "",
+    }

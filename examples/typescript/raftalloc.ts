@@ -16,6 +16,13 @@ export interface Request {
   resources: Record<string, number>;
   /** The quota to charge. By default, the cluster chooses it. */
   quota?: string;
+  workflowId?: string;
+  /** The longest time to hold the resources, such as `"90s"` or `"1h30m"`. */
+  duration?: string;
+  /** The name or ID of a reservation to draw from. */
+  reservation?: string | number;
+  /** Required node attributes, such as `{ zone: ["eu", "us"], generation: ">=3" }`. */
+  constraints?: Record<string, string | number | string[]>;
   priority?: "LOW" | "MEDIUM" | "HIGH" | "CRITICAL";
   /** The longest wait in the queue, from 0 to `Infinity`. The default is 10 minutes. */
   waitMs?: number;
@@ -74,6 +81,12 @@ type Limits = { timeoutMs: number; until: number; signal?: AbortSignal };
 
 const { UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL, CANCELLED, RESOURCE_EXHAUSTED } = grpc.status;
 const DAY_MS = 86_400_000;
+const UNIT_MS: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: DAY_MS };
+const OPERATORS: Record<string, string> = { "==": "IN", "!=": "NOT_IN", ">=": "GE", "<=": "LE", ">": "GT", "<": "LT" };
+const OPTIONS: (keyof Request)[] = [
+  "agentId", "resources", "quota", "workflowId", "duration", "reservation", "constraints", "priority",
+  "waitMs", "leaseMs", "signal",
+];
 const now = () => performance.now();
 
 /** Reads a file from `raftalloc invite`. */
@@ -183,6 +196,8 @@ class Lease {
   private timer?: NodeJS.Timeout;
 
   constructor(cluster: Cluster, request: Request) {
+    const unknown = Object.keys(request).find((name) => !OPTIONS.includes(name as keyof Request));
+    if (unknown) throw new TypeError(`${unknown} is not an option; use ${OPTIONS.join(", ")}`);
     this.cluster = cluster;
     this.request = request;
     this.ttlMs = Math.ceil(request.leaseMs ?? 30_000);
@@ -216,11 +231,16 @@ class Lease {
 
   private async acquire(): Promise<Allocation> {
     const { agentId, resources, quota, priority = "MEDIUM", waitMs = 600_000 } = this.request;
+    const { workflowId, duration, reservation = "", constraints = {} } = this.request;
     if (!(waitMs >= 0)) throw new RangeError("waitMs must be 0 or more");
     const until = now() + waitMs + this.ttlMs; // The cluster ends the wait on time, unless it is unreachable.
     const request = {
       agent_id: agentId,
       agent_type: quota,
+      workflow_id: workflowId,
+      duration_ms: duration === undefined ? 0 : toMilliseconds(duration),
+      [/^\d+$/.test(`${reservation}`) ? "reservation_id" : "reservation"]: `${reservation}`,
+      constraints: Object.entries(constraints).map(([key, value]) => toConstraint(key, value)),
       resources: Object.fromEntries(Object.entries(resources).map(([kind, n]) => [kind, toCanonical(kind, n)])),
       priority: `PRIORITY_${priority}`,
       wait_ms: Math.min(Math.ceil(waitMs), 3660 * DAY_MS),
@@ -339,6 +359,20 @@ function toCanonical(kind: string, amount: number): number {
   if (!(amount > 0 && amount < 1e12)) throw new RangeError(`resources.${kind} must be above 0 and below 1e12`);
   if (/^(memory|disk)(\.|$)/.test(kind)) return Math.ceil(amount * 1024);
   return Math.max(1, Math.floor(amount * 1000 + 1e-6));
+}
+
+function toMilliseconds(duration: string): number {
+  if (!/^(\d+(ms|[smhd]))+$/.test(duration)) throw new RangeError('duration must be text such as "90s" or "1h30m"');
+  const parts = [...duration.matchAll(/(\d+)([a-z]+)/g)];
+  return parts.reduce((sum, [, count, unit]) => sum + Number(count) * UNIT_MS[unit], 0);
+}
+
+function toConstraint(key: string, value: string | number | string[]) {
+  if (/^\d+$/.test(key)) throw new TypeError('constraints must be an object such as { zone: "eu" }');
+  if (Array.isArray(value)) return { key, operator: "OPERATOR_IN", values: value.map(String) };
+  const [, sign = "==", operands] = /^(==|!=|[<>]=?)?(.*)$/s.exec(`${value}`)!;
+  const values = operands.split(",").map((each) => each.trim());
+  return { key, operator: `OPERATOR_${OPERATORS[sign]}`, values };
 }
 
 /** Returns false if the signal cut the pause short. */

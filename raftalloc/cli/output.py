@@ -38,6 +38,7 @@ from raftalloc.errors import (
     Rejected,
     Unauthenticated,
     Unavailable,
+    error_fields,
     spell_wait,
 )
 from raftalloc.values.times import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
@@ -135,9 +136,7 @@ def remedy_for(error: RaftallocError) -> str:
 def error_record(error: RaftallocError) -> dict[str, JsonValue]:
     """Convert an error to its JSON form."""
     record: dict[str, JsonValue] = {
-        "code": error.code if isinstance(error, Rejected) else type(error).__name__,
-        "field": error.field if isinstance(error, Rejected | InvalidRequest) else "",
-        "message": str(error.problem if isinstance(error, InvalidRequest) else error),
+        **error_fields(error),
         "remedy": remedy_for(error),
         "exit_code": int(exit_code_for(error)),
     }

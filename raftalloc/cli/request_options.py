@@ -13,6 +13,7 @@ from raftalloc.cli import arguments
 from raftalloc.cli.default_agent import DEFAULT_AGENT
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
+from raftalloc.values.numbers import is_id
 from raftalloc.values.quantities import split_gpu_size
 from raftalloc.values.times import to_wait_ms
 
@@ -25,8 +26,8 @@ ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 _TERM_HINT: Final = (
     "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
     "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN  "
-    "role:2:gpu=8;H100  subpriority:5  exclusive  await-release  non-preempting; "
-    "spread, near and away accept the prefix soft-"
+    "role:2:gpu=8;H100  subpriority:5  exclusive  await-release  non-preempting  "
+    "non-migratable; spread, near and away accept the prefix soft-"
 )
 
 
@@ -208,8 +209,8 @@ def build_request(resources: list[str], options: RequestOptions) -> allocator_pb
         lease_ttl_ms=arguments.parse_duration(options.lease, field="lease"),
         wait_ms=to_wait_ms(options.wait, field="wait"),
         policy=options.policy.message if options.policy else types_pb2.POLICY_UNSPECIFIED,
-        reservation_id=int(options.reservation) if _is_id(str(options.reservation)) else 0,
-        reservation="" if _is_id(str(options.reservation)) else options.reservation,
+        reservation_id=int(options.reservation) if is_id(str(options.reservation)) else 0,
+        reservation="" if is_id(str(options.reservation)) else options.reservation,
         non_preemptible=options.non_preemptible,
         on_preempt=options.on_preempt.message,
         terms=parse_terms(options.pool, options.term or []),
@@ -332,7 +333,7 @@ def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool)
     terms.gang_key = key
 
 
-_TERM_FLAGS: Final = ("exclusive", "await-release", "non-preempting")
+_TERM_FLAGS: Final = ("exclusive", "await-release", "non-preempting", "non-migratable")
 _TERM_PARSERS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]]] = {
     "label": _add_label,
     "tolerate": _add_toleration,
@@ -347,7 +348,3 @@ _TERM_PARSERS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]
     "budget": _set_budget,
     "subpriority": _set_subpriority,
 }
-
-
-def _is_id(text: str) -> bool:
-    return text.isdecimal() and len(text) <= 19 and int(text) < 1 << 63

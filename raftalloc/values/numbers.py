@@ -58,6 +58,11 @@ def check_integer(value: object, *, field: str, bits: int = 64) -> int:
     return int(value)
 
 
+def is_id(text: str) -> bool:
+    """Return whether text is a number in the range of the cluster's IDs."""
+    return text.isdecimal() and len(text) <= 19 and int(text) < 1 << 63
+
+
 def is_ambiguous(text: str) -> bool:
     """Return whether the mark could separate decimals or thousands, as in 1,500 and 1.500."""
     return _AMBIGUOUS.fullmatch(text) is not None

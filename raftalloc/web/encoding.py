@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 
 from raftalloc.api.json_form import to_json
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, Rejected, ReplicaFailed, Unavailable
+from raftalloc.errors import OutcomeUnknown, ReplicaFailed, Unavailable, error_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -32,12 +32,8 @@ def encode_csv(rows: Iterable[Sequence[object]]) -> bytes:
 
 def describe_error(error: RaftallocError) -> dict[str, object]:
     """Return an error's JSON form. After a `transient` error, the page keeps its last data."""
-    has_details = isinstance(error, Rejected | InvalidRequest)
     return {
-        "code": error.code if isinstance(error, Rejected) else type(error).__name__,
-        "field": getattr(error, "field", "") if has_details else "",
-        "message": error.problem if isinstance(error, InvalidRequest) else str(error),
-        "remedy": getattr(error, "remedy", "") if has_details else "",
+        **error_fields(error),
         "transient": isinstance(error, Unavailable | OutcomeUnknown | ReplicaFailed),
     }
 

@@ -96,7 +96,7 @@ def cluster(project):
         cluster.start()
         asyncio.run(find_leader(cluster))
         cli(cluster, "node register box cpu=4 memory=8 disk.nvme=8 browser=1")
-        cli(cluster, "node register spare cpu=4")
+        cli(cluster, "node register spare cpu=4 --attribute zone=eu --attribute generation=3")
         cli(cluster, "quota set team browser=3")
         cli(cluster, f"invite bob --role agent --scope team --output {project}/bob.invite")
         yield cluster
@@ -185,6 +185,25 @@ def test_amounts_are_in_whole_units(hold):
     assert granted == {"cpu": "1001", "memory": "2048", "disk.nvme": "512", "browser": "666"}
 
 
+def test_workflow_duration_and_constraints_reach_the_cluster(hold, admin):
+    constraints = {"zone": ["eu", "us"], "generation": ">=3", "rack": "!=a,b"}
+    agent = hold(resources={"cpu": 1}, workflowId="w", duration="1h30m", constraints=constraints)
+    grant = agent.wait("work")
+    assert agent.finish() == "OK"
+    assert (grant["workflow_id"], grant["node_id"]) == ("w", "spare")
+    assert int(grant["ends_ms"]) - int(grant["granted_ms"]) == 5_400_000
+
+
+def test_a_reservation_is_found_by_name_or_id(hold, cluster):
+    cli(cluster, "reservation create w cpu=1 --name mine --type team --start now --duration 1h")
+    named = hold(resources={"cpu": 0.5}, reservation="mine")
+    number = int(named.wait("work")["reservation_id"])
+    numbered = hold(resources={"cpu": 0.5}, reservation=number)
+    assert int(numbered.wait("work")["reservation_id"]) == number > 0
+    assert named.finish() == numbered.finish() == "OK"
+    cli(cluster, f"reservation cancel {number}")
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [
@@ -192,6 +211,9 @@ def test_amounts_are_in_whole_units(hold):
         ({"waitMs": 100}, "NOT_GRANTED"),
         pytest.param({"priority": "CRITICAL"}, "PERMISSION_DENIED", marks=pytest.mark.heavy),
         pytest.param({"resources": {"cpu": -1}}, "resources.cpu must be", marks=pytest.mark.heavy),
+        ({"workflow": "w"}, "workflow is not an option"),
+        ({"duration": 600}, "duration must be"),
+        ({"constraints": ["zone=eu"]}, "constraints must be"),
         pytest.param({"leaseMs": 0}, "leaseMs must be", marks=pytest.mark.heavy),
     ],
 )

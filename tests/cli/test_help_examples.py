@@ -39,7 +39,10 @@ def examples(page):
 
 @pytest.mark.parametrize("name", ["up", *CLIENT_COMMANDS, "proxy"])
 def test_main_command_has_two_or_three_examples(name, help_page):
-    assert section(help_page(name), "Examples").count(f"\n  raftalloc {name} ") in (2, 3)
+    assert len(re.findall(rf"\n  raftalloc {name}\s", section(help_page(name), "Examples"))) in (
+        2,
+        3,
+    )
 
 
 @pytest.mark.parametrize(("name", "flag"), [("run", "--wait"), ("quota set", "--budget")])
@@ -57,7 +60,8 @@ def start_and_stop_proxy(arguments):
         command = [sys.executable, "-m", "raftalloc.cli.main", *words, "--port", "0"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as proxy:
             try:
-                assert proxy.stdout.readline().startswith("forwarding http://127.0.0.1:")
+                verb = "forwarding" if len(arguments) > 1 else "serving leases at"
+                assert proxy.stdout.readline().startswith(f"{verb} http://127.0.0.1:")
             finally:
                 proxy.terminate()
             assert proxy.wait(WAIT_TIMEOUT_S) == 0

@@ -135,7 +135,15 @@ def request_options(world, rng):
         {"terms": Terms(alternatives=[Alternative({"cpu": 0.25})])},
         {"terms": Terms(pool=rng.choice(POOLS))},
         {"terms": Terms(tolerations=[Toleration("spot")])},
-        {"terms": Terms(**{rng.choice(["exclusive", "await_release", "non_preempting"]): True})},
+        {
+            "terms": Terms(
+                **{
+                    rng.choice(
+                        ["exclusive", "await_release", "non_preempting", "non_migratable"]
+                    ): True
+                }
+            )
+        },
         *({"terms": Terms(budget_token=each.token)} for each in recent(rng, world.delegations)),
     ]
 

@@ -47,7 +47,7 @@ from tools.bench.rpc import batch, mixed, reads, security, unary, watch
 from tools.bench.scheduling import fleet, kubernetes, kubernetes_gpus, quality
 from tools.bench.semaphore import semaphore
 from tools.bench.support.children import ChildFailed
-from tools.bench.throttling import each_agent, limit_changes, proxy, throttle, waiters
+from tools.bench.throttling import each_agent, http_leases, limit_changes, proxy, throttle, waiters
 from tools.support.reporting import say, write
 
 if TYPE_CHECKING:
@@ -90,6 +90,7 @@ BENCHES: Final[dict[str, Bench]] = {
         each_agent,
         limit_changes,
         proxy,
+        http_leases,
         security,
         ui,
         large,

@@ -444,6 +444,7 @@ class Workload:
             exclusive=self.uses("exclusive", 0.02),
             await_release=self.uses("await_release", 0.03),
             non_preempting=self.uses("non_preempting", 0.03),
+            non_migratable=self.uses("non_migratable", 0.03),
         )
 
     def _with_external_terms(

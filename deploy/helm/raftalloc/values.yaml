@@ -122,7 +122,7 @@ ui:
   resources:
     requests: {cpu: 50m, memory: 192Mi}
 
-# `raftalloc proxy`: rate limits and budgets by base URL; see docs/guides/proxy.md.
+# `raftalloc proxy`: leases over HTTP, and rate limits and budgets by base URL; see docs/guides/proxy.md.
 proxy:
   enabled: false
   replicas: 2

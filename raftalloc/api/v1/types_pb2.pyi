@@ -512,6 +512,7 @@ class Terms(_message.Message):
     UNPLACED_FIELD_NUMBER: _builtins.int
     SUBPRIORITY_FIELD_NUMBER: _builtins.int
     PROVIDERS_FIELD_NUMBER: _builtins.int
+    NON_MIGRATABLE_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """If set, restricts placement to nodes whose `pool` attribute has this value."""
@@ -545,6 +546,10 @@ class Terms(_message.Message):
     """The order within the priority class, highest first. In the queue, an absent value counts as 0. A
     request can preempt an allocation of its own class if both have a subpriority and its own is
     higher.
+    """
+    non_migratable: _builtins.bool
+    """Whether the allocation never gets a replacement, for a holder that cannot move. It stays on a
+    draining node or provider until it is released or the drain's deadline ends it.
     """
     @_builtins.property
     def scorers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -608,11 +613,12 @@ class Terms(_message.Message):
         unplaced: _builtins.bool = ...,
         subpriority: _builtins.int | None = ...,
         providers: _abc.Iterable[_builtins.str] | None = ...,
+        non_migratable: _builtins.bool = ...,
         roles: _abc.Iterable[Global___Terms.GangRole] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "subpriority", b"subpriority"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "affinity", b"affinity", "alternatives", b"alternatives", "await_release", b"await_release", "budget_token", b"budget_token", "exclusive", b"exclusive", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "non_preempting", b"non_preempting", "pool", b"pool", "providers", b"providers", "roles", b"roles", "scorers", b"scorers", "spread", b"spread", "subpriority", b"subpriority", "tolerations", b"tolerations", "unplaced", b"unplaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority", "affinity", b"affinity", "alternatives", b"alternatives", "await_release", b"await_release", "budget_token", b"budget_token", "exclusive", b"exclusive", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "non_migratable", b"non_migratable", "non_preempting", b"non_preempting", "pool", b"pool", "providers", b"providers", "roles", b"roles", "scorers", b"scorers", "spread", b"spread", "subpriority", b"subpriority", "tolerations", b"tolerations", "unplaced", b"unplaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__subpriority: _TypeAlias = _typing.Literal["subpriority"]  # noqa: Y015
     _WhichOneofArgType__subpriority: _TypeAlias = _typing.Literal["_subpriority", b"_subpriority"]  # noqa: Y015

@@ -139,6 +139,7 @@ class Terms:
         providers: The provider to use, or up to 8. Kinds that none of them offers come from any.
         subpriority: Order within the priority class, highest first. The request may also preempt
             allocations of its class that have a lower one.
+        non_migratable: Stay on a draining node until the deadline, instead of getting a replacement.
     """
 
     pool: str = ""
@@ -158,6 +159,7 @@ class Terms:
     roles: Sequence[GangRole] = ()
     subpriority: int | None = None
     providers: str | Sequence[str] = ()
+    non_migratable: bool = False
 
     def to_message(self) -> types_pb2.Terms:
         """Convert to the protobuf message.
@@ -211,6 +213,7 @@ class Terms:
             exclusive=self.exclusive,
             await_release=self.await_release,
             non_preempting=self.non_preempting,
+            non_migratable=self.non_migratable,
             providers=check_providers(self.providers, "terms.providers"),
             subpriority=check_subpriority(self.subpriority),
             roles=[

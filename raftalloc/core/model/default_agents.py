@@ -8,8 +8,10 @@ CLI_AGENT: Final = "cli"
 """An invited user's ID adds `-PRINCIPAL`."""
 PYTHON_AGENT: Final = "python"
 """A script's ID adds `-PROGRAM`."""
+HTTP_SUFFIX: Final = "-http"
+"""It follows the principal, whose name can then select the quota."""
 
 
 def is_default_agent(agent_id: str) -> bool:
     """Return whether an ID has the form of a default. A request does not say who chose its ID."""
-    return agent_id.partition("-")[0] in (CLI_AGENT, PYTHON_AGENT)
+    return agent_id.partition("-")[0] in (CLI_AGENT, PYTHON_AGENT) or agent_id.endswith(HTTP_SUFFIX)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.billing import UNMETERED_REQUESTS
 from raftalloc.core.model.accounting.costs import SetPrices
-from raftalloc.core.model.commands import ApplyQuotas, Reserve, Terminate
+from raftalloc.core.model.commands import Allocate, ApplyQuotas, Reserve, Terminate
 from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_12
 from raftalloc.core.model.throttling import throttle
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 RULES_REMEDY: Final = "upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold"
 ADDED_COMMANDS: Final[tuple[type[Command], ...]] = ()
 ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
+    Allocate: ("terms.non_migratable",),
     throttle.DrawRate: ("caller.is_type_explicit",),
     throttle.AcquirePermit: ("caller.is_type_explicit",),
     throttle.SettlePermit: ("caller.is_type_explicit",),

@@ -15,7 +15,7 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.credit import OutagePolicy
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
-from raftalloc.core.model.cluster.access import ALLOCATE
+from raftalloc.core.model.cluster.access import ALLOCATE, VIEW
 from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.balance import read_balance
@@ -50,10 +50,11 @@ class Account:
 
     def __init__(self, client: Client, timeout: float, outage: OutagePolicy | None = None) -> None:
         self.principal = ""
+        self.can_view = False
         self.calls: set[OpenCall] = set()
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
-        self._client = client
+        self.client = client
         self._limiters = LimiterRegistry(
             client.throttle, outage_timeout=timeout, outage_policy=outage
         )
@@ -116,7 +117,7 @@ class Account:
             "principal": self.principal,
             "quota": quota,
             "token_expires_at": expires_at and expires_at.isoformat(),
-            **await read_balance(self._client, quota, workflow, self._ceilings),
+            **await read_balance(self.client, quota, workflow, self._ceilings),
         }
 
     def refresh(self) -> None:
@@ -136,10 +137,14 @@ class Account:
         if text := headers.get(PRIORITY):
             priority = parse_enum(Priority, text, field=PRIORITY)
         else:
-            ceiling = self._ceilings.get(quota) or min(self._ceilings.values())
-            priority = Priority.MEDIUM if ceiling >= Priority.MEDIUM else Priority.LOW
+            priority = self.default_priority(quota)
         identity = Identity(name, agent or self.principal, quota, priority, workflow)
         return self._limiters.limiter(identity)
+
+    def default_priority(self, quota: str) -> Priority:
+        """Return MEDIUM, unless the token's binding allows only less."""
+        ceiling = self._ceilings.get(quota) or min(self._ceilings.values())
+        return Priority.MEDIUM if ceiling >= Priority.MEDIUM else Priority.LOW
 
     async def close(self) -> None:
         """Report the remaining usage, and disconnect."""
@@ -147,7 +152,7 @@ class Account:
             await asyncio.wait([self._check])
         await self._limiters.flush()
         await self._limiters.close()
-        await self._client.close()
+        await self.client.close()
 
     def _bound_quota(self) -> str:
         quotas = sorted(filter(None, self._ceilings))
@@ -165,7 +170,7 @@ class Account:
     async def _run_check(self) -> None:
         leave_trace()  # The check outlives the call that started it.
         try:
-            self._accept(await self._client.access.who_am_i())
+            self._accept(await self.client.access.who_am_i())
         except RaftallocError as error:
             self._error = error
             if isinstance(error, Unauthenticated | Forbidden):
@@ -186,6 +191,7 @@ class Account:
                 "--scope QUOTA`"
             )
         self.principal = identity.principal
+        self.can_view = any(VIEW in grant.permissions for grant in identity.grants)
         self._ceilings = ceilings
         self._expires_ms = identity.token_expires_ms
         self._verified_at = self._now()

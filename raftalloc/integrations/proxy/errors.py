@@ -10,8 +10,17 @@ from raftalloc.integrations.llm.refusals import ErrorResponse, describe_error
 class ProxyError(Rejected):
     """A call that the proxy ends with an HTTP status."""
 
-    def __init__(self, status: int, code: str, message: str, *, is_temporary: bool = False) -> None:
+    def __init__(
+        self,
+        status: int,
+        code: str,
+        message: str,
+        *,
+        is_temporary: bool = False,
+        headers: dict[str, str] | None = None,
+    ) -> None:
         super().__init__(code, message)
+        self.headers = headers or {}
         self.status = status
         self.is_temporary = is_temporary
 

@@ -16,26 +16,32 @@ from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm.admission import admit_request
 from raftalloc.integrations.llm.call import CountedRequest
 from raftalloc.integrations.llm.meter import Meter
-from raftalloc.integrations.llm.providers import ErrorFormat, find_provider
+from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.refusals import unpriced_api
-from raftalloc.integrations.llm.stream_usage import UsageSupport
+from raftalloc.integrations.llm.stream_usage import UsageSupport, has_other_cause
 from raftalloc.integrations.proxy import bodies
 from raftalloc.integrations.proxy.calls import Capacity, OpenCall
 from raftalloc.integrations.proxy.compression import GzipDecoder, choose_decoder
-from raftalloc.integrations.proxy.errors import ProxyError
+from raftalloc.integrations.proxy.errors import ProxyError, to_response
 from raftalloc.integrations.proxy.filters import mask
 from raftalloc.integrations.proxy.headers import Headers, find_credential, to_upstream
+from raftalloc.integrations.proxy.leases import errors as lease_errors
+from raftalloc.integrations.proxy.leases import routes
+from raftalloc.integrations.proxy.leases.requests import LEASE_BODY_BYTES_MAX
 from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay, open_session
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, find_route
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import AsyncIterator, Mapping, Sequence
 
+    from raftalloc.errors import RaftallocError
     from raftalloc.integrations.llm.call import Exchange, Plan
+    from raftalloc.integrations.llm.refusals import ErrorResponse
     from raftalloc.integrations.proxy.accounts import Account, Accounts
 
+OWN_NAME: Final = "-"
+"""Stands for the proxy itself, in paths and metrics. No upstream's name can start with a hyphen."""
 BALANCE_PATH: Final = "/-/balance"
-"""No upstream's name can start with a hyphen."""
 BODY_BYTES_MAX: Final = 32 << 20
 BODY_SECONDS: Final = 60.0
 BUFFERED_BYTES_MAX: Final = 256 << 20
@@ -71,15 +77,22 @@ class Gateway:
         await self._accounts.close()
         await self._session.close()
 
-    def error_format(self, target: str) -> ErrorFormat:
-        """Return the format that the caller expects, even if its target has no route."""
+    def describe_error(self, error: RaftallocError, target: str) -> ErrorResponse:
+        """Build the response in the format that the caller expects, even if its target has no route."""
+        if _is_lease_call(target):
+            return lease_errors.to_response(error)
         name, slash, rest = target.partition("?")[0][1:].partition("/")
-        return find_provider(self._hosts.get(name, ""), unquote(slash + rest)).error_format
+        provider = find_provider(self._hosts.get(name, ""), unquote(slash + rest))
+        return to_response(error, provider.error_format)
 
     async def forward(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Serve one call. Raises `RaftallocError`, also after the response has started."""
         if request.raw_path == BALANCE_PATH and request.method == "GET":
-            return await self._show_balance(request, call)
+            async with self._own_call(request, call) as account:
+                balance = await account.balance(request.headers)
+            return web.json_response(balance, headers={"cache-control": "no-store"})
+        if _is_lease_call(request.raw_path):
+            return await self._serve_lease(request, call)
         # A client falls back to HTTP only on this status, so it precedes the check of the path.
         if request.headers.get("upgrade", "").lower() == "websocket":
             message = "WebSockets cannot be metered; use HTTP streaming"
@@ -103,19 +116,34 @@ class Gateway:
         finally:
             account.calls.remove(call)
 
-    async def _show_balance(self, request: web.BaseRequest, call: OpenCall) -> web.Response:
+    async def _serve_lease(self, request: web.BaseRequest, call: OpenCall) -> web.Response:
+        call.upstream = OWN_NAME
+        operation = routes.find_operation(request)
+        if operation.path == routes.DESCRIPTION:
+            return routes.show_description()
+        async with self._own_call(request, call) as account:
+            content = await self._read_body(
+                request, account.principal, size_max=LEASE_BODY_BYTES_MAX
+            )
+            self.buffered.release(account.principal, len(content))
+            # A stopping proxy ends renewals at once, as they may be polls. Another proxy takes them.
+            call.is_admitted = operation.path != routes.RENEWAL
+            return await routes.respond(request, operation, content, account)
+
+    @contextlib.asynccontextmanager
+    async def _own_call(self, request: web.BaseRequest, call: OpenCall) -> AsyncIterator[Account]:
+        """Authenticate and count a call that the proxy answers itself."""
         account = self._accounts.find(find_credential(request.headers).token)
         account.calls.add(call)
         try:
             await account.verify()
             self.calls.take(account.principal)
             try:
-                balance = await account.balance(request.headers)
+                yield account
             finally:
                 self.calls.release(account.principal)
         finally:
             account.calls.remove(call)
-        return web.json_response(balance, headers={"cache-control": "no-store"})
 
     async def _start(self, request: _Request) -> Relay:
         """Return once the response has started. The body is in memory only until then."""
@@ -135,7 +163,8 @@ class Gateway:
             model = f"{principal} {route.upstream.name} {body.plan.model}"
             if not self._usage_support.should_skip(model):
                 relay = await self._attempt(request, body.plan, body.with_usage, hides_usage=True)
-                if not self._usage_support.needs_resend(model, relay.status):
+                is_rejected = self._usage_support.needs_resend(model, relay.status)
+                if not is_rejected or has_other_cause(relay.error_body):
                     return relay
                 relay.close()
             relay = await self._attempt(request, body.plan, content)
@@ -146,7 +175,11 @@ class Gateway:
             self.buffered.release(principal, len(content))
 
     async def _read_body(
-        self, request: web.BaseRequest, principal: str, decoder: GzipDecoder | None
+        self,
+        request: web.BaseRequest,
+        principal: str,
+        decoder: GzipDecoder | None = None,
+        size_max: int | None = None,
     ) -> bytes:
         """Return the decoded body, whose size the caller must release from `buffered`."""
         if request.headers.get("expect", "").lower() == "100-continue" and request.transport:
@@ -162,7 +195,7 @@ class Gateway:
                     if decoder:
                         _check_size(stream.total_bytes)
                         chunk = decoder.decode(chunk, BODY_BYTES_MAX - len(content))
-                    _check_size(len(content) + len(chunk))
+                    _check_size(len(content) + len(chunk), size_max)
                     self.buffered.take(principal, len(chunk))
                     content += chunk
             if decoder and stream.total_bytes:
@@ -243,6 +276,11 @@ def _check_request(request: web.BaseRequest, token: str) -> None:
     _check_size(request.content_length or 0)
 
 
-def _check_size(size: int) -> None:
-    if size > BODY_BYTES_MAX:
-        raise ProxyError(413, "BODY_TOO_LARGE", f"send a body of at most {BODY_BYTES_MAX:,} bytes")
+def _check_size(size: int, size_max: int | None = None) -> None:
+    size_max = size_max or BODY_BYTES_MAX
+    if size > size_max:
+        raise ProxyError(413, "BODY_TOO_LARGE", f"send a body of at most {size_max:,} bytes")
+
+
+def _is_lease_call(target: str) -> bool:
+    return target.startswith(f"/{OWN_NAME}/") and not target.startswith(BALANCE_PATH)

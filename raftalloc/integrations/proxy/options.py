@@ -45,8 +45,6 @@ def parse_upstreams(
             if name in found:
                 raise InvalidRequest(field, f"{name} is defined twice", "use a name for each URL")
             found[name] = Upstream(name, _parse_url(field, name, text), is_llm=field != "api")
-    if not found:
-        raise _invalid("upstreams", "at least one is required")
     for name, variable in _split("api_key_env", api_key_env, found):
         key = os.environ.get(variable, "").strip()
         if not re.fullmatch("[ -~]+", key):
@@ -90,7 +88,8 @@ def _check_keys_are_protected(upstreams: dict[str, Upstream], exempt: Sequence[s
 
 def _check_known(field: str, name: str, known: dict[str, Upstream]) -> None:
     if name not in known:
-        raise InvalidRequest(field, "names no upstream", f"use one of: {', '.join(known)}")
+        remedy = f"use one of: {', '.join(known)}" if known else "add the upstream as NAME=URL"
+        raise InvalidRequest(field, "names no upstream", remedy)
 
 
 def _split(

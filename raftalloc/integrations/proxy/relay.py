@@ -88,6 +88,11 @@ class Relay:
     def status(self) -> int:
         return self._response.status
 
+    @property
+    def error_body(self) -> bytes:
+        """The start of the body, which `send` has read if the status is an error."""
+        return self._ahead
+
     async def send(
         self, session: aiohttp.ClientSession, method: str, headers: Headers, content: bytes
     ) -> None:

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall
-from raftalloc.integrations.proxy.errors import ProxyError, to_response
+from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.monitoring import CallMonitor
 from raftalloc.runtime.listener import PARSER_LOG
 from raftalloc.security.names import is_loopback
@@ -132,8 +132,8 @@ class ProxyServer(web.Server):
                 response = await self._gateway.forward(request, call)
             call.status = response.status
         except Exception as error:  # noqa: BLE001 - `_explain` logs the unexpected ones
-            error_format = self._gateway.error_format(request.raw_path)
-            status, headers, body = to_response(call.interruption or _explain(error), error_format)
+            reason = call.interruption or _explain(error)
+            status, headers, body = self._gateway.describe_error(reason, request.raw_path)
             response = web.json_response(body, status=status, headers=headers)
             call.status = status
             call.code = body["error"]["code"]

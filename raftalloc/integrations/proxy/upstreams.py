@@ -79,7 +79,7 @@ def find_route(upstreams: Mapping[str, Upstream], method: str, target: str) -> R
     name, slash, rest = raw_path[1:].partition("/")
     upstream = upstreams.get(name) if target.startswith("/") else None
     if upstream is None:
-        names = ", ".join(f"/{each}" for each in upstreams)
+        names = ", ".join(f"/{each}" for each in upstreams) or "/-/allocations"
         raise ProxyError(404, "UNKNOWN_UPSTREAM", f"start the path with one of: {names}")
     if method not in _METHODS:
         raise ProxyError(405, "METHOD_NOT_ALLOWED", f"use one of: {', '.join(_METHODS)}")

@@ -74,6 +74,7 @@ def parse_placement_spec(
         exclusive=message.exclusive,
         await_release=message.await_release,
         non_preempting=message.non_preempting,
+        non_migratable=message.non_migratable,
         unplaced=message.unplaced,
         has_subpriority=message.HasField("subpriority"),
         subpriority=message.subpriority,

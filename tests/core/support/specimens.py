@@ -242,6 +242,7 @@ COMMANDS: tuple[Command, ...] = (
     throttle.SetRateLimit("llm", "", RATE_LIMIT, digest="00ff"),
     reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, changed_id=9),
     commands.Terminate(7, "idle", grace_ms=300_000, is_idle=True),
+    commands.Allocate("a", "a", "", 2, (("cpu", 1000),), terms=PlacementSpec(non_migratable=True)),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (

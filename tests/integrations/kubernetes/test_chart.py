@@ -137,7 +137,6 @@ def test_every_variant_is_locked_down_and_has_a_valid_configuration(name, tmp_pa
         ("storage.size=30", "size"),
         ("config.logging.levle=debug", "config.logging.levle: unknown option; use one of format"),
         (r"podLabels.app\.kubernetes\.io/name=a", "podLabels"),
-        ("proxy.enabled=true", "proxy.upstreams"),
         ("proxy.upstreams.a.url=llm.test", "url"),
         ("config.tls.mode=off", "tls"),
         ("config.storage.data_dir=/tmp", "data_dir"),
@@ -152,6 +151,11 @@ def test_every_variant_is_locked_down_and_has_a_valid_configuration(name, tmp_pa
 def test_a_bad_value_is_named(setting, complaint):
     done = helm_template("--set", setting)
     assert (done.returncode, complaint in done.stderr) == (1, True), done.stderr
+
+
+def test_a_proxy_needs_no_upstream():
+    done = helm_template("--set", "proxy.enabled=true")
+    assert (done.returncode, "- proxy\n" in done.stdout) == (0, True), done.stderr
 
 
 def test_a_key_without_tls_needs_loopback_or_its_upstreams_consent():

@@ -104,6 +104,12 @@ def test_a_provider_without_the_usage_option_still_streams(team, provider):
     team.expect_cost(0, estimated=2 * (6 * 3e-6 + 100 * 15e-6))
 
 
+def test_a_stream_that_is_rejected_for_another_cause_is_sent_once(team, provider):
+    provider.script = lambda: json_reply({"error": {"code": "context_length_exceeded"}}, 400)
+    assert "context_length_exceeded" in team.call(body=STREAM).text
+    assert provider.statuses == {400: 1}
+
+
 @pytest.mark.parametrize("leaves", [True, False], ids=["disconnects", "stops-reading"])
 def test_an_abandoned_stream_is_cancelled_upstream_and_settled(leaves, team, provider, monkeypatch):
     cancelled = threading.Event()

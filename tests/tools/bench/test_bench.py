@@ -67,6 +67,13 @@ def test_queues_benchmark_replays_grants_beside_a_queue(run_bench):
 
 @pytest.mark.cluster
 @pytest.mark.heavy
+def test_http_benchmark_times_both_interfaces(run_bench):
+    figures = run_bench("http")["http"]
+    assert figures["http_release_p50"]["median"] > 0 < figures["grpc_acquire_p50"]["median"]
+
+
+@pytest.mark.cluster
+@pytest.mark.heavy
 def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
     figures = run_bench("proxy")["proxy"]
     for name in "proxy_rate", "bare_rate", "memory_50_streams_1KB_prompts":

@@ -16,9 +16,6 @@
   {{- end -}}
   {{- $_ := set $secrets (replace "_" "-" .) . -}}
 {{- end -}}
-{{- if and (.Values.proxy).enabled (not (.Values.proxy).upstreams) -}}
-  {{- fail "proxy.upstreams: the proxy needs an upstream; set proxy.upstreams.NAME.url" -}}
-{{- end -}}
 {{- if (.Values.proxy).enabled -}}
   {{- range $upstream, $each := .Values.proxy.upstreams -}}
     {{- $isLoopback := regexMatch `^http://(localhost|127(\.[0-9]+){3}|\[::1\])([:/]|$)` $each.url -}}

@@ -1,4 +1,4 @@
-"""`raftalloc proxy`: apply rate limits and budgets to HTTP calls from any language."""
+"""`raftalloc proxy`: serve leases, rate limits and budgets over HTTP."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftalloc.cli.listening import ProbeAddress, load_certificate, naming_port,
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.integrations.proxy.accounts import Accounts
-from raftalloc.integrations.proxy.gateway import Gateway
+from raftalloc.integrations.proxy.gateway import OWN_NAME, Gateway
 from raftalloc.integrations.proxy.options import parse_upstreams
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
@@ -122,12 +122,15 @@ def proxy(
     ] = 0.0,
     http: ProbeAddress = None,
 ) -> None:
-    r"""Apply rate limits and budgets to HTTP calls from any language.
+    r"""Serve leases, rate limits and budgets over HTTP, for any language.
 
-    Callers change their base URL, and use a raftalloc token as their API key. The proxy adds the
-    provider's key. It keeps no state, and several can run side by side.
+    Callers hold resources through /-/allocations. For an upstream, they change their base URL and use
+    a raftalloc token as their API key, and the proxy adds the provider's key. It keeps no state, and
+    several can run side by side.
 
     Examples:
+      # Serve only leases, at http://127.0.0.1:8080/-/allocations
+      raftalloc proxy
       # Serve OpenAI at http://127.0.0.1:8080/openai, with the key in a variable
       raftalloc proxy openai=https://api.openai.com \
         --api-key-env openai=OPENAI_API_KEY
@@ -154,7 +157,7 @@ def proxy(
         await connect("").close()  # Reports invalid endpoints before listening.
         gateway = Gateway(configured, Accounts(connect, connection.timeout, outage), wait)
         server = ProxyServer(gateway, raise_descriptor_limit() // 2)  # A call takes two sockets.
-        metrics = ProxyMetrics([each.name for each in configured], server.sample)
+        metrics = ProxyMetrics([OWN_NAME, *(each.name for each in configured)], server.sample)
         monitoring = HttpServer(metrics=metrics.render, health=str, ready=server.problem)
         async with AsyncExitStack() as stack:
             shutdown = stack.enter_context(shutdown_event())
@@ -186,4 +189,5 @@ def _announce(origin: str, upstreams: Sequence[Upstream], *, as_json: bool) -> N
         for each in upstreams:
             note = "" if each.key else ", without a key"
             output.print_line(f"forwarding {origin}/{each.name} to {each.url}{note}")
+        output.print_line(f"serving leases at {origin}/-/allocations")
     sys.stdout.flush()

@@ -231,9 +231,11 @@ def has_strict_layout(state: State, row: int) -> bool:
 
 
 def check_allocation(state: State, row: int) -> Rejection | None:
-    """Reject a draw that is not left behind, a preemption victim, or either side of a migration."""
+    """Reject non-migratable work, a draw that is not left behind, a victim, or either side of a migration."""
     allocations = state.allocations
     allocation_id = str(state.allocations.get(row, "id"))
+    if load_saved_request(state, row).terms.non_migratable:
+        return Rejection(rejections.NOT_MIGRATABLE, "non_migratable", allocation_id)
     reservation_id = allocations.get(row, "reservation_id")
     if reservation_id and not is_left_behind(state, row):
         numbers = (("reservation_id", reservation_id),)

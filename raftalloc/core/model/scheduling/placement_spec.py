@@ -149,6 +149,7 @@ class PlacementSpec:
             set, the demand's GPU amount is only an estimate. See `scheduler.size_options`.
         card_range: The least and most MiB of an acceptable card, or empty for any card. The state machine
             sets it when it converts `gpu_memory_mib` to a share.
+        non_migratable: Never grant the allocation a replacement.
     """
 
     pool: str = ""
@@ -173,6 +174,7 @@ class PlacementSpec:
     constrains_providers: bool = False
     gpu_memory_mib: int = 0
     card_range: tuple[int, ...] = ()
+    non_migratable: bool = False
 
     def without_size(self) -> PlacementSpec:
         """Return the spec for an alternative or a further role, to which GPU memory does not apply."""

@@ -10,7 +10,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.core.columnar.columns import Mask
-from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
+from raftalloc.core.decide.migration.moves import (
+    check_allocation,
+    check_migratable,
+    place_replacement,
+    target_mask,
+)
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.records import (
@@ -59,7 +64,7 @@ def explain_move(
     source_row = state.fleet.row(source)
     node_id = to or source
     source_is_node = source_row < 0 or bool(state.fleet.is_node[source_row])
-    rejection = check_migratable(state, row, to) if source_is_node else None
+    rejection = check_migratable(state, row, to) if source_is_node else check_allocation(state, row)
     if rejection is not None:
         return MigrationExplanation(request, *_explain_rejection(state, rejection))
     allowed_nodes = target_mask(state, source_row, to)

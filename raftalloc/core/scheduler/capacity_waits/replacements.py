@@ -128,6 +128,8 @@ def competes(state: State, row: int, deadline_ms: int) -> bool:
         return False
     if get(row, "reservation_id"):
         return False  # Its reservation competes for it.
+    if load_saved_request(state, row).terms.non_migratable:
+        return False
     is_victim = get(row, "preempt_ms") and get(row, "preemptor") != FOR_NODE
     if is_victim or get(row, "replacement") or get(row, "replaces"):
         return False  # A move cannot save it, or it is already part of a migration.

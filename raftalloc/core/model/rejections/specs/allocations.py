@@ -167,6 +167,11 @@ SPECS: Final = (
                 "release the original allocation first",
             ),
             Variant(
+                "non_migratable",
+                "cannot migrate allocation {subject}: it was requested as non-migratable, or over HTTP",
+                "wait for its holder, or run `raftalloc allocation terminate {subject} --reason TEXT --grace 5m`",
+            ),
+            Variant(
                 "gang_layout",
                 "cannot migrate allocation {subject}: it belongs to a gang with a strict layout",
                 "request a new gang, then release this one",

@@ -1,0 +1,19 @@
+#!/bin/sh
+# Hold resources while a command runs: hold.sh '{"db_connections": 2}' COMMAND [ARGUMENT...]
+api() { file=$(mktemp); echo "Authorization: Bearer $RAFTALLOC_TOKEN" | curl -sS -H @- -o "$file" \
+    -m 3 --retry 99 --retry-all-errors --retry-delay 1 --retry-max-time 15 "$@"; reply=$(cat "$file"); rm "$file"; }
+get() { jq -en --argjson reply "$reply" "\$reply | $1" 2>/dev/null; }
+is() { get "$1" >/dev/null; }
+holds() { api -X POST "$url/renew"; is '.state == "granted" or (.state == "ending" and .ends_in > 60)'; }
+job= keeper= url=${RAFTALLOC_URL:-http://127.0.0.1:8080}/-/allocations key=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')
+api -H "Idempotency-Key: $key" -d "{\"resources\": $1, \"wait\": \"1h\"}" "$url"; shift
+url=$url/$(get .id) || { printf 'not granted: %s\n' "$reply" >&2; exit 1; }
+trap 'kill -9 $keeper 2>/dev/null; api -X DELETE "$url"' EXIT
+trap 'kill $job 2>/dev/null && wait $job; exit 143' INT TERM HUP
+while is '.state == "waiting"'; do api -m 15 --retry-max-time 60 -X POST "$url/renew"; done
+holds || { printf 'not granted: %s\n' "$reply" >&2; exit 1; }
+exec 3<&0; "$@" <&3 & job=$!
+# Renew until the lease is lost or this script is killed. Then give the command 5 seconds to stop.
+(trap '' TERM HUP; while sleep 2 2>&-; kill -0 $$ && holds; do :; done
+    printf 'lost: %s\n' "$reply" >&2; exec 2>&-; kill $$ || kill $job; sleep 5; kill -9 $job) >/dev/null & keeper=$!
+wait $job

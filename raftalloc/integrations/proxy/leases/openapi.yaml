@@ -1,0 +1,215 @@
+openapi: 3.1.0
+info:
+  title: raftalloc leases
+  version: ""
+  description: >-
+    Hold resources under a lease. Any call may go to any proxy. Times in replies are seconds, and
+    IDs and fencing tokens are integers below 2^53.
+security: [{token: []}]
+paths:
+  /-/allocations:
+    post:
+      operationId: acquire
+      summary: Request resources.
+      parameters:
+        - name: Idempotency-Key
+          in: header
+          description: A random value. Repeating it within 10 minutes returns the same allocation.
+          schema: {type: string, maxLength: 256}
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/Request"}}}
+      responses:
+        "201": {$ref: "#/components/responses/Grant"}
+        "202": {$ref: "#/components/responses/Waiting"}
+        "409": {$ref: "#/components/responses/Refused"}
+        "410": {$ref: "#/components/responses/Ended"}
+        <<: &errors
+          "400": {$ref: "#/components/responses/Invalid"}
+          "401": {$ref: "#/components/responses/Denied"}
+          "403": {$ref: "#/components/responses/Denied"}
+          "408": {$ref: "#/components/responses/Retryable"}
+          "413": {$ref: "#/components/responses/Invalid"}
+          "429": {$ref: "#/components/responses/Retryable"}
+          "503": {$ref: "#/components/responses/Retryable"}
+  /-/allocations/{id}:
+    parameters: &id
+      - {name: id, in: path, required: true, schema: {$ref: "#/components/schemas/Id"}}
+    get:
+      operationId: read
+      summary: Read an allocation without renewing it.
+      responses: &state
+        "200": {$ref: "#/components/responses/Grant"}
+        "202": {$ref: "#/components/responses/Waiting"}
+        "404": {$ref: "#/components/responses/Unknown"}
+        "410": {$ref: "#/components/responses/Ended"}
+        <<: *errors
+    delete:
+      operationId: release
+      summary: Cancel or release, whichever applies. It is safe to repeat this.
+      responses:
+        "204": {description: "The allocation has ended, now or earlier."}
+        "404": {$ref: "#/components/responses/Unknown"}
+        <<: *errors
+  /-/allocations/{id}/renew:
+    parameters: *id
+    post:
+      operationId: renew
+      summary: Keep the lease, or the place in the queue.
+      description: A waiter's call returns at its grant, or after a third of its lease or 10 seconds.
+      responses:
+        "409": {$ref: "#/components/responses/Refused"}
+        <<: *state
+  /-/status:
+    get:
+      operationId: status
+      summary: Show the caller's quotas, and the capacity that it may see.
+      responses:
+        "200":
+          description: The quotas and the capacity.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Status"}}}
+        <<: *errors
+  /-/openapi.json:
+    get:
+      operationId: describe
+      summary: Return this description.
+      security: []
+      responses:
+        "200":
+          description: An OpenAPI document.
+          content: {application/json: {schema: {type: object}}}
+        "503": {$ref: "#/components/responses/Retryable"}
+components:
+  securitySchemes:
+    token: {type: http, scheme: bearer, description: A token from `raftalloc auth token create`.}
+  responses:
+    Grant:
+      description: The caller holds the resources.
+      content: {application/json: {schema: {$ref: "#/components/schemas/Grant"}}}
+    Waiting:
+      description: The request is in the queue. Renew it at once.
+      content: {application/json: {schema: {$ref: "#/components/schemas/Waiting"}}}
+    Invalid:
+      description: The call is invalid.
+      content: &error {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
+    Denied: {description: The token is not valid or may not do this., content: *error}
+    Unknown: {description: The caller can see no such ID., content: *error}
+    Refused: {description: The cluster refused the call., content: *error}
+    Ended: {description: The allocation or the wait has ended. The code is the reason., content: *error}
+    Retryable: {description: Repeat the call after a pause., content: *error}
+  schemas:
+    Id: {type: integer, format: int64, minimum: 1}
+    Duration:
+      description: Seconds, or text such as 90s or 1h30m.
+      type: [string, number, "null"]
+    Request:
+      type: object
+      additionalProperties: false
+      required: [resources]
+      examples: [{resources: {db_connections: 2}, wait: 10m, lease: 30s}]
+      properties:
+        resources:
+          description: Amounts by kind, such as 4 or "8Gi".
+          type: object
+          minProperties: 1
+          additionalProperties: {type: [string, number]}
+        wait:
+          description: The longest time in the queue, or true or "forever". The default is 0.
+          type: [string, number, boolean, "null"]
+        lease: {$ref: "#/components/schemas/Duration", description: The default is 30 seconds.}
+        duration: {$ref: "#/components/schemas/Duration", description: The longest time to hold.}
+        agent: {type: [string, "null"], description: The default is PRINCIPAL-http.}
+        quota: {type: [string, "null"], description: "By default, the cluster chooses it."}
+        workflow: {type: [string, "null"]}
+        priority: {type: [string, integer, "null"], examples: [low, medium, high, critical]}
+        constraints:
+          description: Selectors such as "zone=eu", or required values by attribute.
+          type: [string, array, object, "null"]
+          items: {type: string}
+        gpu_models: {type: [array, "null"], items: {type: string}}
+        reservation: {type: [string, integer, "null"], description: An ID or a name.}
+    Waiting:
+      type: object
+      additionalProperties: false
+      required: [id, state, agent, quota, resources, position, renew_in]
+      properties:
+        <<: &common
+          id: {$ref: "#/components/schemas/Id", description: It stays the same at the grant.}
+          agent: {type: string}
+          quota: {type: string}
+          resources: {type: object, additionalProperties: {type: number}}
+          renew_in: {type: number, minimum: 0, description: The time until the next renewal is due.}
+        state: {type: string, enum: [waiting]}
+        position: {type: integer, description: The place in the queue. 1 is next.}
+    Grant:
+      type: object
+      additionalProperties: false
+      required:
+        [id, state, agent, quota, resources, fencing_token, node, cards, suppliers, renew_in, expires_in, ends_in]
+      properties:
+        <<: *common
+        state: {type: string, enum: [granted, ending]}
+        fencing_token: {type: integer, format: int64, description: It increases with every grant.}
+        node: {type: [string, "null"]}
+        cards:
+          type: array
+          items:
+            type: object
+            required: [index, uuid, model]
+            properties: {index: {type: string}, uuid: {type: [string, "null"]}, model: {type: string}}
+        suppliers:
+          description: The node or provider of each kind.
+          type: object
+          additionalProperties: {type: string}
+        expires_in:
+          description: The rest of the lease. Count it from when you sent the call.
+          type: [number, "null"]
+        ends_in:
+          description: The time until an end that renewals cannot prevent.
+          type: [number, "null"]
+        reason:
+          description: Why the state is `ending`.
+          type: string
+          enum: [PREEMPTED, TERMINATED, DRAINED, MIGRATED, DURATION_ENDED]
+        message: {type: string, description: "The reason, with any explanation by an operator."}
+    Status:
+      type: object
+      required: [principal, quotas, capacity]
+      properties:
+        principal: {type: string}
+        quotas:
+          type: array
+          items:
+            type: object
+            required: [name, allocations, waiting, resources]
+            properties:
+              name: {type: string}
+              allocations: {type: integer}
+              waiting: {type: integer}
+              resources:
+                type: object
+                additionalProperties:
+                  type: object
+                  required: [used, limit, available]
+                  properties:
+                    used: {type: number}
+                    limit: {type: [number, "null"]}
+                    available:
+                      description: The amount that this quota and those above it still allow.
+                      type: [number, "null"]
+        capacity:
+          type: object
+          additionalProperties:
+            type: object
+            required: [total, free]
+            properties: {total: {type: number}, free: {type: number}}
+    Error:
+      type: object
+      required: [error]
+      properties:
+        error:
+          type: object
+          required: [code, field, message, remedy]
+          additionalProperties: {type: string}
+          properties:
+            {code: {type: string}, field: {type: string}, message: {type: string}, remedy: {type: string}}

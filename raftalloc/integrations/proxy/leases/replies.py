@@ -1,0 +1,107 @@
+"""Describe an allocation, and the caller's quotas, as JSON."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.gpu_cards import list_cards
+from raftalloc.api.v1 import fleet_pb2, quotas_pb2, usage_pb2
+from raftalloc.client.handles.end_reasons import describe_termination
+from raftalloc.integrations.proxy.leases.timing import find_end, renewal_delay_ms
+from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.client.client import Client
+    from raftalloc.integrations.llm.payload import JsonObject
+
+
+async def describe_allocation(
+    client: Client, allocation: Allocation, *, is_renewed: bool
+) -> JsonObject:
+    """Describe a pending or live allocation. `is_renewed` says that its lease has just begun."""
+    reply: JsonObject = {
+        "id": allocation.id,
+        "state": "waiting",
+        "agent": allocation.agent_id,
+        "quota": allocation.agent_type,
+        "resources": vector_to_whole_units(allocation.resources),
+    }
+    if allocation.state == allocation.STATE_WAITING:
+        return reply | {"position": allocation.position, "renew_in": 0}
+    cards = await _describe_cards(client, allocation)
+    now_ms = await _read_clock_ms(client, allocation, is_renewed=is_renewed)
+    end = find_end(allocation)
+    reply |= {
+        "state": "granted",
+        "fencing_token": allocation.fencing_token,
+        "node": allocation.node_id or None,
+        "cards": cards,
+        "suppliers": dict(allocation.suppliers),
+        "renew_in": renewal_delay_ms(allocation, end, now_ms) / 1000,
+        "expires_in": _seconds_until(allocation.expires_ms, now_ms),
+        "ends_in": end and _seconds_until(end.at_ms, now_ms),
+    }
+    if end is not None and now_ms >= end.notice_ms:
+        message = end.reason + describe_termination(allocation)
+        reply |= {"state": "ending", "reason": end.reason, "message": message}
+    return reply
+
+
+async def describe_status(client: Client, principal: str) -> JsonObject:
+    """Describe the quotas and the capacity that the caller may see."""
+    listed = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
+    utilization = await client.usage.utilization(usage_pb2.UtilizationRequest())
+    return {
+        "principal": principal,
+        "quotas": [
+            {
+                "name": quota.agent_type,
+                "allocations": quota.allocations_count,
+                "waiting": listed.waiting_counts.get(quota.agent_type, 0),
+                "resources": {each.kind: _describe_use(each) for each in quota.kinds},
+            }
+            for quota in listed.quotas
+        ],
+        "capacity": {
+            each.kind: {
+                "total": to_whole_units(each.kind, each.capacity),
+                "free": to_whole_units(each.kind, each.available),
+            }
+            for each in utilization.kinds
+        },
+    }
+
+
+def _describe_use(use: quotas_pb2.QuotaUsage.Kind) -> JsonObject:
+    limit = use.limit_now if use.HasField("limit_now") else use.limit
+    return {
+        "used": to_whole_units(use.kind, use.used),
+        "limit": to_whole_units(use.kind, limit) if use.limited else None,
+        "available": to_whole_units(use.kind, use.available) if use.bounded else None,
+    }
+
+
+async def _describe_cards(client: Client, allocation: Allocation) -> list[JsonObject]:
+    if not allocation.devices:
+        return []
+    listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=allocation.node_id))
+    return [
+        {"index": card.index, "uuid": card.uuid or None, "model": card.model}
+        for node in listed.nodes
+        for number, card in enumerate(list_cards(node))
+        if number in allocation.devices
+    ]
+
+
+async def _read_clock_ms(client: Client, allocation: Allocation, *, is_renewed: bool) -> int:
+    """Return the cluster's time, from which this machine's may differ."""
+    if (
+        is_renewed and allocation.expires_ms != allocation.ends_ms
+    ):  # An end shortens the last lease.
+        return allocation.expires_ms - allocation.lease_ttl_ms
+    return (await client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
+
+
+def _seconds_until(at_ms: int, now_ms: int) -> float | None:
+    return max(0, at_ms - now_ms) / 1000 if at_ms else None
