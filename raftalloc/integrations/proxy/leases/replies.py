@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.gpu_cards import list_cards
 from raftalloc.api.v1 import fleet_pb2, quotas_pb2, usage_pb2
 from raftalloc.client.handles.end_reasons import describe_termination
+from raftalloc.errors import Rejected
 from raftalloc.integrations.proxy.leases.timing import find_end, renewal_delay_ms
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 
@@ -85,7 +86,13 @@ def _describe_use(use: quotas_pb2.QuotaUsage.Kind) -> JsonObject:
 async def _describe_cards(client: Client, allocation: Allocation) -> list[JsonObject]:
     if not allocation.devices:
         return []
-    listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=allocation.node_id))
+    request = fleet_pb2.ListNodesRequest(node_id=allocation.node_id)
+    try:
+        listed = await client.fleet.list_nodes(request)
+    except Rejected as error:
+        if error.code != "UNKNOWN_NODE":
+            raise
+        return []  # The node has moved to a pool that the caller cannot see, but the lease goes on.
     return [
         {"index": card.index, "uuid": card.uuid or None, "model": card.model}
         for node in listed.nodes

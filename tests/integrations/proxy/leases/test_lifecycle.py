@@ -160,6 +160,16 @@ def test_all_fields_reach_the_cluster(tenant, manager):
     assert (allocation.workflow_id, allocation.priority.name) == ("w", "HIGH")
 
 
+def test_a_gpu_lease_outlasts_its_nodes_move_to_another_teams_pool(tenant, new_tenant, manager):
+    node = f"{tenant.name}-gpu"
+    manager.register_node(node, {}, devices=["H100"])
+    grant = tenant.acquire(resources={"gpu": 1}, gpu_models=["H100"])
+    manager.create_pool(node, dedicated_to=[new_tenant().name])
+    manager.move_nodes([node], to=node)
+    assert tenant.renew(grant) == grant | {"cards": []}
+    assert tenant.read(grant).status == 200
+
+
 def test_a_reservation_is_a_name_or_an_id_in_either_form(tenant, manager):
     reservation = manager.reserve_resources(
         "w", "now", "1h", {tenant.kind: 2}, name="nightly", agent_type=tenant.name
