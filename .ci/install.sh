@@ -64,6 +64,7 @@ install_servers() {
     have chromium || packages+=(chromium)
     have jq || packages+=(jq)
     have curl || packages+=(curl)
+    have pgrep || packages+=(procps)
     have node npm || packages+=(nodejs npm)
     have ip || packages+=(iproute2)
     have haproxy || packages+=(haproxy)

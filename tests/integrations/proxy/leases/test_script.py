@@ -12,16 +12,17 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SCRIPT = ROOT / "examples/hold.sh"
-ENDLESS = ("sh", "-c", "echo started; exec sleep 600")
+# Like most scripts, it leaves its child running when it gets a signal.
+ENDLESS = ("sh", "-c", "sh -c 'echo started; exec sleep 600'; exit")
 
 
 @pytest.fixture
 def start(tenant, program):
-    program("curl"), program("jq")
+    program("curl"), program("jq"), program("pgrep")
     variables = os.environ | {"RAFTALLOC_URL": tenant.url, "RAFTALLOC_TOKEN": tenant.token}
 
-    def start(*command, amount=2):
-        arguments = [SCRIPT, f'{{"{tenant.kind}": {amount}}}', *command]
+    def start(*command, amount=2, shell="sh"):
+        arguments = [program(shell), SCRIPT, f'{{"{tenant.kind}": {amount}}}', *command]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         return subprocess.Popen(arguments, env=variables, text=True, **pipes)
 
@@ -39,9 +40,10 @@ def test_the_guide_shows_the_script_of_20_lines():
     assert len(read(SCRIPT).splitlines()) <= 20
 
 
-def test_it_waits_and_keeps_the_commands_input_output_and_exit_code(tenant, start):
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_it_waits_and_keeps_the_commands_input_output_and_exit_code(tenant, start, shell):
     holder = tenant.acquire()
-    script = start("sh", "-c", 'cat; echo "$0"; exit 7', "a  b")
+    script = start("sh", "-c", 'cat; echo "$0"; exit 7', "a  b", shell=shell)
     eventually(tenant.load, (1, 1))
     tenant.release(holder)
     assert finish(script, "input\n") == (7, "input\na  b\n", "")
