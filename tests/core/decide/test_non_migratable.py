@@ -4,6 +4,7 @@ import pytest
 
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, Drain, Migrate, SetQueue
 from raftalloc.core.model.events import Ended, Migrating, Preempting
+from raftalloc.core.model.rejections import suggest_remedy
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_12
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
@@ -39,6 +40,7 @@ def test_an_operator_cannot_migrate_it():
     harness = Harness(node("a", cpu=2), allocate(cpu=2, terms=STAYS), node("b", cpu=2))
     rejection = harness.submit(Migrate(1)).rejection
     assert (rejection.code, rejection.field) == ("NOT_MIGRATABLE", "non_migratable")
+    assert "`raftalloc allocation terminate ID " in suggest_remedy(rejection)
 
 
 def test_the_term_needs_rules_12():

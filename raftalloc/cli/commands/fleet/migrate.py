@@ -109,7 +109,10 @@ async def follow_drain(
     while response.moving_count or response.staying_count:
         if last_counts != (response.moving_count, response.staying_count):
             last_counts = (response.moving_count, response.staying_count)
-            message = f"{request.node_id}: {last_counts[0]} migrating, {last_counts[1]} waiting for capacity elsewhere"
+            message = (
+                f"{request.node_id}: {last_counts[0]} migrating, {last_counts[1]} waiting "
+                "for capacity elsewhere or, if they cannot migrate, for their end"
+            )
             output.print_line(message, error=True)
         await asyncio.sleep(POLL_SECONDS)
         node = (await client.fleet.list_nodes(node_query)).nodes[0]

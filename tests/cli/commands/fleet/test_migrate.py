@@ -52,12 +52,13 @@ def test_uncordon_lists_unfinished_migrations(fake_cluster, raftalloc):
 
 def test_drain_follow_waits_until_the_node_is_empty(fake_cluster, raftalloc, monkeypatch):
     monkeypatch.setattr("raftalloc.cli.commands.fleet.migrate.POLL_SECONDS", 0.01)
-    fake_cluster.respond("Drain", fleet_pb2.NodeChangeResponse(moving_count=2))
+    fake_cluster.respond("Drain", fleet_pb2.NodeChangeResponse(moving_count=2, staying_count=1))
     cordoned = fleet_pb2.Node(node_id="n-1", state=fleet_pb2.Node.STATE_CORDONED)
     fake_cluster.respond("ListNodes", fleet_pb2.ListNodesResponse(nodes=[cordoned]))
     result = raftalloc("node", "drain", "n-1", "--follow")
     assert result.exit_code == Exit.OK
-    assert "2 migrating" in result.stderr
+    assert "2 migrating, 1 waiting" in result.stderr
+    assert "if they cannot migrate" in " ".join(result.stderr.split())
     assert "drained: 0 migrating, 0 remaining" in result.stdout
 
 

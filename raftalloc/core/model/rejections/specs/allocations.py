@@ -169,7 +169,7 @@ SPECS: Final = (
             Variant(
                 "non_migratable",
                 "cannot migrate allocation {subject}: it was requested as non-migratable, or over HTTP",
-                "wait for its holder, or run `raftalloc allocation terminate {subject} --reason TEXT --grace 5m`",
+                "wait for its holder, or run `raftalloc allocation terminate ID --reason TEXT --grace 5m`",
             ),
             Variant(
                 "gang_layout",
