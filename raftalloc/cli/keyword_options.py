@@ -18,7 +18,9 @@ def with_keyword_parser(parameter: inspect.Parameter) -> inspect.Parameter:
     if get_origin(parameter.annotation) is not Annotated:
         return parameter
     declared, info, *_ = get_args(parameter.annotation)
-    enum_type, *_ = get_args(declared) or (declared,)
+    enum_type = declared
+    while get_args(enum_type):  # The option may be optional, repeatable or both.
+        enum_type = get_args(enum_type)[0]
     if not (isinstance(enum_type, type) and issubclass(enum_type, StrEnum)):
         return parameter
     members = {member.value: member for member in enum_type}

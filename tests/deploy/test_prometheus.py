@@ -71,6 +71,7 @@ async def check_alerts(prometheus, cluster):
         for rule in ALERTS.values()
         for selector in re.findall(r"(?:raftalloc_|process_)\w+(?:{.*?})?", rule["expr"])
         if "_proxy_" not in selector  # The proxy's tests cover those.
+        and selector != "raftalloc_gpu_idle_seconds"  # It takes a minute to appear.
     }
     await prometheus.wait_for_data(selectors)
     expected = (

@@ -1,5 +1,7 @@
 """The leader's view of idle GPUs, and the work that it ends for them."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -7,6 +9,7 @@ from raftalloc.core.model.commands import Resize
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.query.idle_gpus import UNKNOWN, idle_times
 from raftalloc.service.leader.gpu_activity import CardReport, GpuActivity
+from raftalloc.telemetry.state_gauges import TABLES
 from tests.core.support.commands import allocate, node, quota, quota_with, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
 from tests.service.leader.ticking_replica import TickingReplica
@@ -139,3 +142,16 @@ def test_leader_logs_no_report_and_lets_work_resume_after_an_election(run):
         await replica.close()
 
     run(scenario())
+
+
+def test_metrics_count_the_idle_cards_and_the_longest_time_by_quota():
+    lab = Lab(*[allocate(gpu=1000)] * 4)
+    lab.report(x=[5 * MINUTE, 2 * MINUTE], y=[0, 30_000])
+    (table,) = [each for each in TABLES if each.name == "idle_gpus"]
+    scrape = SimpleNamespace(state=lab.state, gpu_readings=lab.activity.readings(lab.now_ms))
+    ((labels, values),) = table.rows(scrape)
+    assert labels == ("a",)
+    assert dict(zip(table.gauges, values, strict=True)) == {
+        "raftalloc_idle_gpus": 2,
+        "raftalloc_gpu_idle_seconds": 300,
+    }
