@@ -10,7 +10,7 @@ job= keeper= url=${RAFTALLOC_URL:-http://127.0.0.1:8080}/-/allocations key=$(od 
 api -H "Idempotency-Key: $key" -d "{\"resources\": $1, \"wait\": \"1h\"}" "$url"; shift
 url=$url/$(get .id) || { printf 'not granted: %s\n' "$reply" >&2; exit 1; }
 trap '{ kill -9 $keeper && wait $keeper; } 2>/dev/null; api -X DELETE "$url"' EXIT
-trap '{ kill $(family $job); kill -0 $job && wait $job; } 2>/dev/null; exit 143' INT TERM HUP
+trap '{ all=$(family $job); kill $all; wait ${job:-0}; for pid in $all; do kill -0 $pid && sleep 5 && kill -9 $all; done; } 2>/dev/null; exit 143' INT TERM HUP
 while is '.state == "waiting"'; do api -m 15 --retry-max-time 60 -X POST "$url/renew"; done
 holds || { printf 'not granted: %s\n' "$reply" >&2; exit 1; }
 exec 3<&0; "$@" <&3 & job=$!

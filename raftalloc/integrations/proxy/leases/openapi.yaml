@@ -126,6 +126,7 @@ components:
           description: Selectors such as "zone=eu", or required values by attribute.
           type: [string, array, object, "null"]
           items: {type: string}
+        pool: {type: [string, "null"], description: A token that is bound to a pool must name it.}
         gpu_models: {type: [array, "null"], items: {type: string}}
         reservation: {type: [string, integer, "null"], description: An ID or a name.}
     Waiting:

@@ -31,6 +31,7 @@ ARGUMENTS: Final = {
     "constraints": "constraints",
     "gpu_models": "gpu_models",
     "reservation": "reservation",
+    "pool": "terms.pool",
 }
 """The argument of `ResourceRequest` for each field of the body."""
 _EXAMPLE: Final = 'send a body such as {"resources": {"cpu": 1}}'
@@ -53,7 +54,7 @@ def parse_request(content: bytes, key: str, account: Account) -> AllocateRequest
     if is_id(str(arguments.get("reservation"))):
         arguments["reservation_id"] = int(arguments.pop("reservation"))
     # A caller keeps one ID, so it could neither use a replacement nor release it.
-    terms = Terms(non_migratable=True)
+    terms = Terms(pool=arguments.pop("terms.pool", ""), non_migratable=True)
     request = ResourceRequest(**arguments, terms=terms, idempotency_key=key).to_message()
     if not request.lease_ttl_ms:
         raise InvalidRequest("lease", "cannot be 0", f"omit it for a lease of {LEASE}")

@@ -103,6 +103,23 @@ def test_a_key_returns_the_same_request_until_it_has_ended(tenant):
     assert tenant.load() == (1, 0)
 
 
+def test_a_repeated_key_starts_the_lease_that_its_reply_states(tenant, manager):
+    grant = tenant.acquire(key="k")
+    (before,) = manager.allocations_of(grant["agent"], keep_alive=False)
+    time.sleep(0.01)
+    assert tenant.acquire(key="k")["expires_in"] == 30
+    (after,) = manager.allocations_of(grant["agent"], keep_alive=False)
+    assert after.expires_at > before.expires_at
+
+
+def test_a_principal_that_is_bound_to_a_pool_can_name_it(new_tenant, manager):
+    manager.create_pool("lab")
+    manager.register_node("bench", {"cpu": 1}, attributes={"pool": "lab"})
+    tenant = new_tenant(pool="lab")
+    assert tenant.acquire(resources={"cpu": 1}).status == 403
+    assert tenant.acquire(resources={"cpu": 1}, pool="lab")["node"] == "bench"
+
+
 def test_a_drain_gives_its_deadline_and_no_replacement(tenant, manager):
     grant = tenant.acquire()
     manager.register_node(f"{tenant.name}-spare", {tenant.kind: 2}, provider=True)

@@ -73,3 +73,14 @@ def test_the_command_does_not_outlive_the_script(tenant, start, stop, load):
     script.wait()
     finish(script)
     assert tenant.load() == load
+
+
+def test_a_child_that_is_slow_to_stop_keeps_the_resources(tenant, start, program):
+    program("pgrep")
+    child = "trap 'sleep 1; echo stopping; read line; exit' TERM; echo started; while :; do sleep 0.1; done"
+    script = start("sh", "-c", 'sh -c "$0"; true', child)
+    assert script.stdout.readline() == "started\n"
+    script.terminate()
+    assert script.stdout.readline() == "stopping\n"
+    assert tenant.load() == (1, 0)
+    assert (finish(script)[0], tenant.load()) == (143, (0, 0))

@@ -101,7 +101,7 @@ SPECS: Final = (
             Variant(
                 "max_nodes",
                 "{reservations} reservations are waiting for new nodes of pool {subject}",
-                "keep a template that fits them and a maximum of at least {nodes}, or cancel them",
+                "keep a template that fits them and a maximum that leaves room for them, or cancel them",
             ),
         ),
     ),
