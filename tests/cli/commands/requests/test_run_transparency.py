@@ -282,7 +282,7 @@ def test_program_that_waits_for_a_worker_saves_within_a_short_notice(
 ):
     command = f"raftalloc run cpu=1 --duration 10s --notice 4s -- {SAVING} {program}"
     with started(command, tmp_path, environment) as (runner, *_):
-        assert runner.wait() == 0
+        assert runner.wait() == 124
     assert (tmp_path / "saved").read_text() == "after 1 signal\n"
 
 
@@ -473,7 +473,7 @@ class TestGuide:
         command = f"sh -c 'exec {environment['RUN']} python own_pool.py >saved'"
         with started(command, tmp_path, environment) as (runner, *_):
             preempt(manager).release()
-            assert runner.wait() == 0
+            assert runner.wait() == 75
         assert (tmp_path / "saved").read_text() == "saving 5050\n"
 
     def test_launcher_gets_card_numbers(self, bash):
