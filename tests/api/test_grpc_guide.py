@@ -18,7 +18,7 @@ from raftalloc import SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from tests.cluster.support import COMMAND
-from tests.doc_examples import code_blocks, read
+from tests.doc_examples import find_example, read
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -26,7 +26,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/grpc_agent.py"
-USAGE, GENERATE, _TYPESCRIPT_USAGE = code_blocks(ROOT / "docs/guides/grpc.md", "sh")
+GUIDE = ROOT / "docs/guides/grpc.md"
+USAGE = find_example(GUIDE, "sh", "grpc_agent.py")
+GENERATE = find_example(GUIDE, "sh", "protoc")
 *SET_UP, RUN = (shlex.split(line)[1:] for line in USAGE.splitlines())
 REPLICAS = ("n1", "n2", "n3")
 LEASE_S = 15
