@@ -169,7 +169,9 @@ def test_explain_predicts_whether_a_request_is_granted():
         started = [
             a for a in walk.oracle.world.live.values() if a.grant.request_id == queued.request_id
         ]
-        assert bool(started) == (explanation.verdict == FITS_NOW), (command, explanation)
+        needed = command.count if explanation.members else 1  # A job array needs all its members.
+        assert (len(started) >= needed) == (explanation.verdict == FITS_NOW), (command, explanation)
+        assert not explanation.members or len(started) == explanation.starting
 
 
 @pytest.mark.heavy
