@@ -111,7 +111,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "proxy": CommandSpec(
             "integrations.proxy",
             "proxy",
-            "Apply rate limits and budgets to HTTP calls from any language.",
+            "Serve leases, rate limits and budgets over HTTP, for any language.",
         ),
         "reservation": CommandSpec(
             "reservation.main", "app", "Reserve capacity for a future time window."
