@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 NAME: Final = "http"
 RATE: Final = 50
+SECONDS: Final = 200
+"""The length of a run. The default three runs follow each other, and so last ten minutes."""
 _REQUEST: Final = AllocateRequest(
     agent_id="ci", resources={"db_connections": 1_000}, lease_ttl_ms=30_000
 )
@@ -34,7 +36,7 @@ _REQUEST: Final = AllocateRequest(
 
 async def measure(context: Context) -> None:
     async with AsyncExitStack() as stack:
-        cluster = LocalCluster.create(context.directory / NAME, any_ports=True)
+        cluster = LocalCluster.create(context.directory / NAME, replicas=1, any_ports=True)
         await stack.enter_async_context(cluster)
         cluster.start()
         await cluster.wait_leader()
@@ -46,9 +48,10 @@ async def measure(context: Context) -> None:
         await stack.enter_async_context(session)
         client = Client(cluster.endpoints, tls=cluster.tls, token=token)
         await stack.enter_async_context(client)
+        seconds = context.seconds if context.quick else SECONDS
         for _ in range(context.runs):
-            for name, seconds in (await _load(session, client, context.seconds)).items():
-                median, p99 = quantiles_ms(seconds)
+            for name, latencies in (await _load(session, client, seconds)).items():
+                median, p99 = quantiles_ms(latencies)
                 context.figures.add(NAME, f"{name}_p50", median, "ms")
                 context.figures.add(NAME, f"{name}_p99", p99, "ms")
 
