@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 ENTRIES_MAX: Final = 128
 LIFETIME_FACTOR: Final = 200
-"""A result lives this many times as long as it took, so a query runs at most 0.5% of the time."""
+"""A result lives this many times as long as it took, so a query runs at most 0.5% of the time.
+
+All users share that time for a query with a `seconds_max`, since those are the costly ones.
+"""
 EXTENSION_MAX: Final = 30
 """The longest lifetime, as a multiple of the query's normal interval."""
 STALE_SECONDS: Final = 2.0
@@ -57,7 +60,8 @@ class _Entry:
 class QueryCache:
     """Runs each query once at a time and keeps its result for a while. Errors are not kept."""
 
-    def __init__(self) -> None:
+    def __init__(self, count_users: Callable[[], int] = lambda: 1) -> None:
+        self._count_users = count_users
         self._entries: dict[Hashable, _Entry] = {}
         self._running: set[asyncio.Task[Fetched]] = set()
 
@@ -93,6 +97,11 @@ class QueryCache:
         now = clock()
         return Cached(fetched.body, max(now - entry.finished, 0.0), max(entry.expires - now, 0.0))
 
+    def is_in_use(self) -> bool:
+        """Return whether any result is current, as it is while a page is open."""
+        now = asyncio.get_running_loop().time()
+        return any(entry.expires >= now for entry in self._entries.values())
+
     def clear(self) -> None:
         """Forget all results, so that the next reads include a write."""
         self._entries.clear()
@@ -122,4 +131,6 @@ class QueryCache:
         entry.cost = entry.finished - entry.started
         # One slow run, such as during a failover, says nothing about the query's cost.
         cost = min(entry.cost, entry.previous_cost)
+        if seconds_max < math.inf:
+            cost *= max(self._count_users(), 1)
         entry.expires += max(seconds, min(cost * LIFETIME_FACTOR, longest))

@@ -29,11 +29,11 @@ class Connect(Protocol):
 class Account:
     """The clients and cached results of one credential."""
 
-    def __init__(self, connect: Connect, token: str | None) -> None:
+    def __init__(self, connect: Connect, token: str | None, cache: QueryCache) -> None:
         self.token = token
         self.client = connect(token, stale=False)
         self.stale_client = connect(token, stale=True)
-        self.cache = QueryCache()
+        self.cache = cache
 
     async def close(self) -> None:
         """Cancel the queries and close the connections."""
@@ -94,7 +94,10 @@ class Sessions:
 
     async def _open(self, token: str | None) -> str:
         siblings = self._ids_with_token(token)
-        account = self._sessions[siblings[0]][0] if siblings else Account(self._connect, token)
+        if siblings:
+            account, _ = self._sessions[siblings[0]]
+        else:
+            account = Account(self._connect, token, QueryCache(self._count_active_users))
         session_id = _generate_secret()
         self._sessions[session_id] = account, asyncio.get_running_loop().time() + SESSION_SECONDS
         # The limit per account keeps one user from signing out all the others.
@@ -103,6 +106,10 @@ class Sessions:
         elif len(self._sessions) > SESSIONS_MAX:
             await self.sign_out(next(iter(self._sessions)))
         return session_id
+
+    def _count_active_users(self) -> int:
+        accounts = {account for account, _ in self._sessions.values()}
+        return sum(account.cache.is_in_use() for account in accounts)
 
     def _ids_with_token(self, token: str | None) -> list[str]:
         return [key for key, (account, _) in self._sessions.items() if account.token == token]

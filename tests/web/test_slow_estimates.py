@@ -6,10 +6,11 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
-from raftalloc.api.v1.queue_pb2 import ListQueueResponse
+from raftalloc.api.v1.queue_pb2 import GetQueueResponse, ListQueueResponse
 from raftalloc.web import queries
 from raftalloc.web.cache import Fetched, QueryCache
 from raftalloc.web.scheduling import estimate_pending
+from raftalloc.web.sessions import Sessions
 
 NOT_READY = {"unknown": "NOT_READY"}
 RANGE = {"likely": {"median_ms": 9_000}}
@@ -83,3 +84,33 @@ def test_polling_slows_down_if_the_estimate_never_arrives(run):
         return [await poll(now) for now in (0, 115, 125, 160)]
 
     assert run(scenario()) == [5, 5, 30, 30]
+
+
+@pytest.mark.parametrize(
+    ("name", "open_pages", "lifetime"),
+    [("shortages", 1, 4), ("shortages", 3, 12), ("shortages", 10, 30), ("queue_settings", 10, 4)],
+)
+def test_users_with_open_pages_share_the_time_of_a_costly_query(run, name, open_pages, lifetime):
+    now = 0.0
+
+    async def get_queue(_request):
+        nonlocal now
+        now += 0.02
+        return GetQueueResponse()
+
+    client = AsyncMock()
+    client.__aenter__.return_value = client
+    client.queue.get_queue = get_queue
+    sessions = Sessions(lambda _token, stale: client)
+
+    async def scenario():
+        nonlocal now
+        with patch.object(asyncio.get_running_loop(), "time", lambda: now):
+            session_ids = [await sessions.sign_in_with_token(str(each)) for each in range(10)]
+            accounts = [await sessions.find(each) for each in session_ids]
+            for polling in accounts, accounts[:open_pages]:
+                now += 60
+                results = [await queries.run(each, name, {}) for each in polling]
+            return results[-1].lifetime
+
+    assert run(scenario()) == pytest.approx(lifetime)
