@@ -35,6 +35,8 @@ def clear_counted_caches() -> None:
     nested.encode_nested.cache_clear()
     nested.decode_nested.cache_clear()
     fingerprints._field_keys.cache_clear()
+    fingerprints._default_hashes.cache_clear()
+    fingerprints._terms.cache_clear()
     fingerprints._hash_string.__self__.clear()
 
 
