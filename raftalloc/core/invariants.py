@@ -339,9 +339,12 @@ def _check_delegations(state: State) -> Iterator[str]:
     for row in _charged_rows(state):
         token = get_budget_token(state, row)
         ends_ms = state.allocations.get(row, "ends_ms")
-        for column, amount, _ in state.allocations.parts(row) if token and ends_ms else ():
-            key = token, state.kinds.names[column]
-            expected_prepaid[key] = expected_prepaid.get(key, 0) + amount * (ends_ms - now_ms)
+        if token not in table.by_token or not ends_ms:
+            continue
+        for column, amount, _ in state.allocations.parts(row):
+            for kind in table.by_token[token].paying_kinds(state.kinds.names[column]):
+                key = token, kind
+                expected_prepaid[key] = expected_prepaid.get(key, 0) + amount * (ends_ms - now_ms)
     for delegation_id, delegation in table.by_id.items():
         for kind, amount in delegation.event.amounts:
             children = [

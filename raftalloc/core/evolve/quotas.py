@@ -304,6 +304,7 @@ def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnde
     delegation_id = event.delegation_id
     if isinstance(event, BudgetDelegated):
         delegation = table.add(event)
+        delegation.covers_subtypes = state.rules.kinds_cover_subtypes
         table.credit(event.parent, {kind: -amount for kind, amount in delegation.remaining.items()})
         state.next_id = max(state.next_id, delegation_id + 1)
         state.deadlines.push(event.expires_ms, TimerType.DELEGATION, delegation_id)
@@ -327,9 +328,8 @@ def charge_delegation(state: State, row: int, sign: int) -> None:
     span_ms = max(0, ends_ms - state.now_ms)
     deltas = dict[str, int]()
     for column, amount, _ in state.allocations.parts(row):
-        kind = state.kinds.names[column]
-        if kind in delegation.remaining:
-            deltas[kind] = -sign * amount * span_ms
+        for kind in delegation.paying_kinds(state.kinds.names[column]):
+            deltas[kind] = deltas.get(kind, 0) - sign * amount * span_ms
     link_delegation(state, row, sign)
     state.delegations.credit(delegation.event.delegation_id, deltas)
 
@@ -349,8 +349,7 @@ def link_delegation(state: State, row: int, sign: int) -> None:
         return
     delegation.allocation_count += sign
     for column, amount, _ in state.allocations.parts(row):
-        kind = state.kinds.names[column]
-        if kind in delegation.remaining:
+        for kind in delegation.paying_kinds(state.kinds.names[column]):
             delegation.rate[kind] = delegation.rate.get(kind, 0) + sign * amount
             delegation.weighted_ends[kind] = (
                 delegation.weighted_ends.get(kind, 0) + sign * amount * ends_ms

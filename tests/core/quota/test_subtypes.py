@@ -9,12 +9,15 @@ from raftalloc.core.model.events import Granted, Preempting
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.model.rules import RULES_11, RULES_12
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from tests.core.support.budgets import set_quota, spent
 from tests.core.support.commands import allocate, code_of, node, provider
-from tests.core.support.harness import HOUR, Harness
+from tests.core.support.harness import DAY, HOUR, Harness
 
 FLEET = node("n", **{"disk": 1_000, "disk.nvme": 1_000, "disk.hdd": 1_000})
+CALL = 60_000
+"""One call, in the unit-seconds of a budget."""
 
 
 def request(**amounts):
@@ -77,3 +80,46 @@ def test_budget_counts_and_preempts_subtypes():
     harness.advance(HOUR // 6)
     assert spent(harness.state, "a") == [100]
     assert harness.values(Preempting, "allocation_id") == harness.values(Granted, "allocation_id")
+
+
+def delegating_harness(**options):
+    """Return a budget of 1,000 calls a day, of which the token "t" has 120 and "u" has the rest."""
+    offer = provider("llm", **{"api_quota.openai": 10**9})
+    harness = Harness(offer, set_quota("a", budgets={"api_quota": "1000/day"}), **options)
+    for token, calls in ("t", 120), ("u", 880):
+        harness.submit(
+            commands.DelegateBudget(token, "a", "a", (("api_quota", calls * CALL),), DAY)
+        )
+    return harness
+
+
+def delegated_hour(calls_per_minute, **fields):
+    amounts = {"api_quota.openai": calls_per_minute * 1_000}
+    return allocate(duration_ms=HOUR, terms=PlacementSpec(budget="t"), **amounts, **fields)
+
+
+def calls_left(harness):
+    return harness.state.delegations.by_token["t"].remaining["api_quota"] // (CALL * 1_000)
+
+
+def test_delegation_pays_for_subtypes():
+    harness = delegating_harness(oracle=True)
+    assert harness.submit(delegated_hour(3)).rejection.field == "terms.budget_token"
+    held = harness.submit(delegated_hour(2))
+    assert (held.status, calls_left(harness)) == (GRANTED, 0)
+    harness.replicas.restore_follower()
+    harness.submit(delegated_hour(1, wait_ms=HOUR))
+    harness.advance(HOUR // 2)
+    assert len(harness.events(Granted)) == 1
+    harness.release(held.subject)
+    assert (len(harness.events(Granted)), calls_left(harness)) == (2, 0)
+
+
+def test_delegation_of_rules_11_neither_pays_for_subtypes_nor_takes_from_others():
+    harness = delegating_harness(rules=RULES_11)
+    held = harness.submit(delegated_hour(3))
+    harness.submit(commands.SwitchRules(RULES_12))
+    harness.replicas.restore_follower()
+    harness.release(held.subject)
+    assert calls_left(harness) == 120
+    assert code_of(harness.submit(delegated_hour(3))) == "BUDGET_EXCEEDED"

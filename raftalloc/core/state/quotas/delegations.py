@@ -19,7 +19,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftalloc.core.model.events import BudgetDelegated
+from raftalloc.core.model.quantities import base_kind
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.model.resources.sum_kinds import has_kubernetes_name, sum_kind_of
 
 DELEGATIONS_MAX: Final = 4_096
 # The reasons for which a delegation ends.
@@ -35,6 +37,7 @@ class Delegation:
         event: Its creation. `event.parent` is the delegation that funds it, or 0 if the quota does.
         remaining: Unit-ms not yet paid to allocations or child delegations, by kind.
         closed: The delegation has ended but still has allocations or children.
+        covers_subtypes: It was created under the rule `kinds_cover_subtypes`.
         rate: Canonical units in use, by kind. Derived.
         weighted_ends: Sum of amount * end time over its allocations, by kind. Derived.
         allocation_count: Number of active allocations. Derived.
@@ -43,9 +46,21 @@ class Delegation:
     event: BudgetDelegated
     remaining: dict[str, int]
     closed: bool = False
+    covers_subtypes: bool = False
     rate: dict[str, int] = field(default_factory=dict)
     weighted_ends: dict[str, int] = field(default_factory=dict)
     allocation_count: int = 0
+
+    def paying_kinds(self, kind: str) -> list[str]:
+        """Return the delegated kinds whose balances pay for a requested kind.
+
+        Only the kind's name decides, so that a refund goes to the balances that were charged.
+        """
+        kinds = [kind]
+        is_summed = self.covers_subtypes and sum_kind_of(kind) and not has_kubernetes_name(kind)
+        if is_summed and base_kind(kind) != kind:
+            kinds.append(base_kind(kind))
+        return [each for each in kinds if each in self.remaining]
 
     def unspent(self, kind: str, now_ms: int) -> int:
         """Return the balance plus prepaid future usage, in unit-ms."""
@@ -119,11 +134,12 @@ class Delegations:
             del self.by_quota[event.quota]
 
     def to_snapshot(self) -> list[list[object]]:
-        """Serialize balances and closed flags. Balances may exceed 64 bits, so use strings."""
+        """Serialize balances and flags. Balances may exceed 64 bits, so use strings."""
         return [
             [
                 [[kind, str(remaining)] for kind, remaining in delegation.remaining.items()],
                 delegation.closed,
+                *([True] if delegation.covers_subtypes else []),  # Older rules store two items.
             ]
             for delegation in self.by_id.values()
         ]
@@ -132,10 +148,11 @@ class Delegations:
         self, events: Sequence[BudgetDelegated], parts: Sequence[Sequence[list[list[str]]]]
     ) -> None:
         """Load delegations from their creation events and the output of `to_snapshot`."""
-        for event, (remaining, closed) in zip(events, parts, strict=True):
+        for event, (remaining, closed, *covers_subtypes) in zip(events, parts, strict=True):
             delegation = self.add(event)
             delegation.remaining = {kind: int(amount) for kind, amount in remaining}
             delegation.closed = bool(closed)
+            delegation.covers_subtypes = bool(covers_subtypes)
 
     def unspent_amounts(
         self, quota_names: Mapping[str, None], kind: str, now_ms: int
