@@ -28,7 +28,7 @@ QUEUE_SETTINGS = (
 
 
 def explain_and_submit(walk, rng):
-    """`explain` must leave the state unchanged, and predict the decision and the node."""
+    """`explain` must leave the state unchanged, and predict the decision, the members and the node."""
     walk.flush()
     harness, world = walk.harness, walk.world
     before, command = encode_state(harness.state), walk.allocate_command(rng, wait_ms=0)
@@ -43,7 +43,11 @@ def explain_and_submit(walk, rng):
 
     request_id = harness.submit(command).subject
     nodes = [each.node_id for each in harness.last_events(Granted) if each.request_id == request_id]
-    assert nodes[:1] == ([predicted.chosen] if predicted.verdict == FITS_NOW else [])
+    size = command.count if predicted.verdict == FITS_NOW else 0
+    # A job array of which only some members start has the verdict `MUST_WAIT`.
+    assert len(nodes) == (predicted.starting if predicted.members else size)
+    assert (predicted.verdict == FITS_NOW) == (len(nodes) == command.count)
+    assert nodes[:1] in ([], [predicted.chosen])
 
 
 def reserve_far_ahead(walk, rng):

@@ -109,18 +109,6 @@ def quota_may_be_held(world: World, source: Source) -> bool:
     return has_quota_rules(world, source.agent_type) and bool(plans_ahead(world, source))
 
 
-def budget_may_be_committed(world: World, agent_type: str, demand) -> bool:
-    """Return whether running allocations may have committed a rate budget that a demand needs."""
-    running = {
-        kind for live in world.live.values() if live.ends_ms for kind, _ in live.grant.demand
-    }
-    return any(
-        quota in world.chain(agent_type) and budget.kind in running & dict(demand).keys()
-        for quota, budget in world.budgets()
-        if budget.kind.startswith(("api_quota", "query_capacity"))
-    )
-
-
 def imposed_ends(world: World, source: Source) -> list[int]:
     """Return the reservation starts at which a request without a duration may be ended."""
     return [] if source.duration_ms or source.terms.budget else distant_starts(world)
@@ -151,7 +139,6 @@ def _certainly_fits(world: World, source: Source, end_ms: int) -> bool:
     return (
         fits_until(world, source, end_ms)
         and not quota_may_be_held(world, source)
-        and not budget_may_be_committed(world, source.agent_type, source.demand)
         and fits_until(
             world, source, end_ms, plans_ahead(world, source) + world.holds(source.priority)
         )

@@ -14,9 +14,10 @@ from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.quotas.periods import EXHAUSTED
 from raftalloc.core.model.quotas.quota_spec import PREEMPT, Budget
 from tests.core.oracle.delegations import Delegations
+from tests.core.oracle.sums import budgeted_amount
 
 if TYPE_CHECKING:
-    from tests.core.oracle.reference import Request
+    from tests.core.oracle.reference import Live, Request
 
 DAY_MS = 86_400_000
 LONGEST_MS = {periods.DAY: DAY_MS, periods.WEEK: 7 * DAY_MS, periods.MONTH: 31 * DAY_MS}
@@ -40,6 +41,17 @@ def end_of(period: int, at_ms: int) -> int:
     while start_of(period, end) == start_of(period, at_ms):
         end = (end // DAY_MS + 1) * DAY_MS
     return end
+
+
+def committed_until(live: Live, kind: str) -> int:
+    """Return the end of an allocation's commitment, or 0. Only a rate commits to a reservation's end."""
+    grant = live.grant
+    if kind.startswith(("api_quota", "query_capacity")):
+        return live.ends_ms
+    if grant.end_imposed:
+        return grant.wish.end_ms
+    is_draw = grant.reservation_id or grant.wish.window_id
+    return 0 if is_draw and not grant.wish.end_ms else live.ends_ms
 
 
 @dataclass
@@ -93,7 +105,8 @@ class Spending(Delegations):
         """Return the usage in unit-ms."""
         ends = [at_ms for at_ms, _ in self.uses[1:]] + [until_ms]
         return sum(
-            use[quota, kind] * max(0, min(end, until_ms) - max(begin, from_ms))
+            budgeted_amount(((k, n) for (q, k), n in use.items() if q == quota), kind)
+            * max(0, min(end, until_ms) - max(begin, from_ms))
             for (begin, use), end in zip(self.uses, ends, strict=True)
         )
 
@@ -101,10 +114,31 @@ class Spending(Delegations):
         begin = max(self.since[quota, budget.key], start_of(budget.period, self.now_ms))
         return self.used_between(quota, budget.kind, begin, self.now_ms)
 
+    def committed(self, quota: str, budget: Budget, from_ms: int) -> int:
+        """Return the unit-ms that work with a duration will use from `from_ms` to that period's end."""
+        until_ms = end_of(budget.period, from_ms)
+        return sum(
+            budgeted_amount(live.grant.demand, budget.kind)
+            * max(0, min(committed_until(live, budget.kind), until_ms) - from_ms)
+            for live in self.charged_allocations()
+            if quota in self.chain(self.charged_to(live.grant))
+        )
+
+    def left(self, quota: str, budget: Budget, *, is_delegated: bool = False) -> int:
+        """Return the unit-ms that new work may use. Only delegated work may use delegated amounts."""
+        unspent = budget.amount * 1000 - self.spent(quota, budget)
+        uncommitted = unspent - self.committed(quota, budget, self.now_ms)
+        if is_delegated:
+            return uncommitted
+        return min(
+            uncommitted - self.left_in_delegations(quota, budget.kind),
+            unspent - self.set_aside(quota, budget.kind),
+        )
+
     def least_left(self, quota: str, kind: str) -> Iterator[int]:
         """Yield the unit-ms left in a quota's tightest budget for a kind, if it has one."""
         found = [
-            budget.amount * 1000 - self.spent(quota, budget)
+            self.left(quota, budget)
             for budget in self.quotas[quota].allowance.budgets
             if budget.kind == kind
         ]
@@ -117,17 +151,24 @@ class Spending(Delegations):
         covered = dict(delegation.made.amounts) if delegation else {}
         for quota in self.chain(request.agent_type):
             for budget in self.quotas[quota].allowance.budgets:
-                requested = dict(request.demand).get(budget.kind, 0) * members
+                requested = budgeted_amount(request.demand, budget.kind) * members
                 longest = LONGEST_MS[budget.period]
                 span_ms = min(until_ms - self.now_ms, longest) if until_ms else 1
                 needed = -(-requested * span_ms // 1000)
-                left = budget.amount * 1000 - self.spent(quota, budget)
-                if budget.kind not in covered:
-                    left -= self.set_aside(quota, budget.kind)
-                left //= 1000
-                if requested and left < needed and not self.quotas[quota].allowance.soft:
+                left = self.left(quota, budget, is_delegated=budget.kind in covered) // 1000
+                is_over = left < needed or self._over_next_period(
+                    quota, budget, requested, until_ms
+                )
+                if requested and is_over and not self.quotas[quota].allowance.soft:
                     over.append((quota, budget.kind))
         return over
+
+    def _over_next_period(self, quota: str, budget: Budget, requested: int, until_ms: int) -> bool:
+        """Return whether the part of a run after this period exceeds what is uncommitted then."""
+        next_ms = end_of(budget.period, self.now_ms)
+        needed = -(-requested * min(until_ms - next_ms, LONGEST_MS[budget.period]) // 1000)
+        left = (budget.amount * 1000 - self.committed(quota, budget, next_ms)) // 1000
+        return needed > 0 and left < needed
 
     def check_budget_event(self, event: BudgetReached | BudgetRenewed) -> None:
         key = event.kind, event.period, event.length_ms
@@ -153,12 +194,11 @@ class Spending(Delegations):
 
     def spent_by(self, grant: events.Granted) -> list[str]:
         """Return the quotas whose exhausted budgets must preempt this allocation."""
-        demand = dict(grant.demand)
         return [
             quota
             for quota in self.chain(self.charged_to(grant))
             for budget in self.quotas[quota].allowance.budgets
-            if budget.kind in demand and not self.quotas[quota].allowance.soft
+            if budgeted_amount(grant.demand, budget.kind) and not self.quotas[quota].allowance.soft
             if budget.at_zero == PREEMPT and self.spent(quota, budget) >= budget.amount * 1000
         ]
 

@@ -14,6 +14,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CommandEnvelope, DelegateBudget, ReturnBudget
 from raftalloc.core.model.events import BudgetDelegated, DelegationEnded
 from raftalloc.core.state.quotas.delegations import EXPIRED, RETURNED
+from tests.core.oracle.sums import budgeted_amount
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Request
@@ -38,7 +39,7 @@ class Charges:
     def unit_ms(self, kind: str, from_ms: int = 0) -> int:
         stops = [begin for begin, _, _ in self.spans[1:]] + [self.gone_ms or FOREVER_MS]
         return sum(
-            demand.get(kind, 0) * max(0, min(ends_ms, stop) - max(begin, from_ms))
+            budgeted_amount(demand.items(), kind) * max(0, min(ends_ms, stop) - max(begin, from_ms))
             for (begin, demand, ends_ms), stop in zip(self.spans, stops, strict=True)
         )
 
@@ -128,12 +129,15 @@ class Delegations:
             for taken in self.taken.values()
             if self._is_of(taken.delegation, quota, kind)
         )
-        left = (
+        return ahead + self.left_in_delegations(quota, kind)
+
+    def left_in_delegations(self, quota: str, kind: str) -> int:
+        """Return the unit-ms of a subtree's open delegations that no allocation has taken."""
+        return sum(
             self.left_of(item_id, kind)
             for item_id, delegation in self.delegations.items()
             if not delegation.closed and self._is_of(item_id, quota, kind)
         )
-        return ahead + sum(left)
 
     def _is_of(self, item_id: int, quota: str, kind: str) -> bool:
         made = self.delegations[item_id].made
@@ -151,8 +155,8 @@ class Delegations:
         span_ms = until_ms - self.now_ms if until_ms else FOREVER_MS
         return [
             (delegation.made.quota, kind)
-            for kind, amount in request.demand
-            if kind in dict(delegation.made.amounts)
+            for kind, _ in delegation.made.amounts
+            if (amount := budgeted_amount(request.demand, kind))
             and self.left_of(delegation.made.delegation_id, kind)
             < -(-amount * members * span_ms // 1000) * 1000
         ]
@@ -165,11 +169,7 @@ class Delegations:
             if parent is not None:
                 left = self.left_of(parent.made.delegation_id, kind)
             else:
-                found = [
-                    spare - self.set_aside(above, kind)
-                    for above in self.chain(quota)
-                    for spare in self.least_left(above, kind)
-                ]
+                found = [n for above in self.chain(quota) for n in self.least_left(above, kind)]
                 left = min(found, default=0)
             if left < amount * 1000:
                 short.append(kind)

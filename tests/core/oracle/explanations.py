@@ -25,11 +25,14 @@ def check_explanation(world: World, explanation, source: admission.Source) -> No
     if admission.imposed_ends(world, source):
         return
     named = {(each.subject, each.kind) for each in explanation.blockers if each.code in QUOTA_CODES}
+    if (
+        explanation.starting
+    ):  # The blockers of a job array are those of its first member that waits.
+        members = min(explanation.starting + 1, explanation.members)
     exceeded = set(world.over_quota(request, members, admission.end_of(world, source)))
     assert named >= exceeded
     # An explanation also allows for the plans that the request itself would cause.
     assert named == exceeded or (
         (world.waiting and admission.has_quota_rules(world, source.agent_type))
         or admission.quota_may_be_held(world, source)
-        or admission.budget_may_be_committed(world, source.agent_type, source.demand)
     )

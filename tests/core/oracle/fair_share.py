@@ -9,6 +9,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.events import Queued
 from tests.core.oracle.quota_spec import forest_of
 from tests.core.oracle.ranking_resources import is_related
+from tests.core.oracle.sums import amount_of
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World
@@ -48,7 +49,7 @@ def borrowed(world: World, quota: str, kind: str) -> int:
 
 def _undrawn(world: World, quota: str, kind: str, *, direct: bool = False) -> int:
     return sum(
-        world.undrawn(each).get(kind, 0)
+        amount_of(world.undrawn(each).items(), kind)
         for each in world.reservations.values()
         for owner in [each.made.agent_type]
         if each.open and (owner == quota if direct else quota in world.path(owner))

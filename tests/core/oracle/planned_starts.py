@@ -60,6 +60,8 @@ def check_dropped(world: World, plan: Promised) -> None:
     """A plain plan lasts until it is missed, infeasible, futile or short of quota, or there are too many."""
     if _may_lack_quota(world, world.waiting[plan.request_id].queued):
         return
+    if plan.awaits_quota:
+        return  # The request has its quota now, so the plan is outdated.
     is_surplus = len(world.plans) > 16
     if not (plan.held or plan.expires_ms or is_surplus or _may_be_futile(world, plan)):
         assert plan.start_ms < world.now_ms or not is_feasible(world, plan), "a plan was dropped"
@@ -87,7 +89,6 @@ def _may_lack_quota(world: World, queued: Queued) -> bool:
         world.over_quota(*run)
         or queued.reservation_id
         or admission.quota_may_be_held(world, queued)
-        or admission.budget_may_be_committed(world, queued.agent_type, queued.demand)
     )
 
 

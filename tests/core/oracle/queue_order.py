@@ -69,7 +69,7 @@ class QueueOrder:
             return (Fraction(0),) * DEPTH
         kind = max(demand, key=lambda pair: Fraction(pair[1], self.total(pair[0]) or pair[1]))[0]
         path = self.ranking_path(agent_type)
-        if any(node.parent == agent_type for node in self.quotas.values()):
+        if self.has_children(agent_type):
             held = self.counted(agent_type, self.own_holdings(agent_type), direct=True)
             levels = [self.dominant_share(held, Fraction(1))]
         else:
@@ -78,6 +78,9 @@ class QueueOrder:
         for group in path:
             levels.insert(0, self.group_share(group, levels[0], kind))
         return (*levels, *[Fraction(0)] * (DEPTH - len(levels)))
+
+    def has_children(self, quota: str) -> bool:
+        return any(node.parent == quota for node in self.quotas.values())
 
     def ranking_path(self, agent_type: str) -> list[str]:
         return [name for name in self.path(agent_type) if name not in fair_share.top_quotas(self)]
@@ -95,7 +98,7 @@ class QueueOrder:
             else self.share_of(resource, name, direct=False)
             for name in reversed(path)
         ]
-        if self.members(agent_type):
+        if self.has_children(agent_type):
             levels.append(self.share_of(resource, agent_type, direct=True))
         return (*levels, *[Fraction(0)] * (DEPTH - len(levels)))
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
+from tests.core.oracle.sums import amount_of, counts_as, with_implied_sums
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Request, World
@@ -107,7 +108,7 @@ def forest_of(world: World, kind: str) -> tuple[Forest, list[str]]:
         node.lending = dict(rules.lending).get(kind)
         if rules.soft and name == "root":
             node.nominal = None
-        node.own = sum(a for _, k, q, a in charges if (k, q) == (kind, name))
+        node.own = sum(a for _, k, q, a in charges if counts_as(k, kind) and q == name)
     return forest, names
 
 
@@ -127,7 +128,7 @@ def over_spec(world: World, request: Request, members: int, until_ms: int) -> li
     if not request.resizes:
         over += over_counts(world, request, chain, members)
     for name, kind, limit in agent_limits_of(world, chain):
-        requested = dict(request.demand).get(kind, 0) * members
+        requested = amount_of(request.demand, kind) * members
         if requested and held_by(world, request.agent_id, name, kind) + requested > limit:
             over.append((name, kind))
     return over
@@ -169,7 +170,8 @@ def agent_limits_of(world: World, chain: list[str]) -> list[tuple[str, str, int]
     """Return the nearest per-agent (quota, kind, limit) of each kind, unless soft."""
     found: dict[str, tuple[str, str, int]] = {}
     for name in chain:
-        for kind, limit in world.quotas[name].allowance.agent_limits:
+        limits = world.quotas[name].allowance.agent_limits
+        for kind, limit in with_implied_sums(limits, world.known_kinds()).items():
             found.setdefault(kind, (name, kind, limit))
     return [node for node in found.values() if not world.quotas[node[0]].allowance.soft]
 
@@ -183,11 +185,11 @@ def held_by(world: World, agent_id: str, quota: str, kind: str) -> int:
     ]
     if not kind:
         return len(grants)
-    held = sum(dict(grant.demand).get(kind, 0) for grant in grants)
+    held = sum(amount_of(grant.demand, kind) for grant in grants)
     for reservation in world.reservations.values():
         made = reservation.made
         if reservation.open and made.agent_id == agent_id and quota in world.chain(made.agent_type):
-            held += world.undrawn(reservation).get(kind, 0)
+            held += amount_of(world.undrawn(reservation).items(), kind)
     return held
 
 
@@ -202,7 +204,7 @@ def window_over_spec(world: World, request: Request, start_ms: int, end_ms: int)
     return any(
         agent_peak(world, request.agent_id, name, kind, start_ms) + amount > limit
         for name, kind, limit in agent_limits_of(world, chain)
-        if (amount := dict(request.demand).get(kind))
+        if (amount := amount_of(request.demand, kind))
     )
 
 
@@ -217,7 +219,7 @@ def agent_peak(world: World, agent_id: str, quota: str, kind: str, at_ms: int) -
         w.made for w in world.reservations.values() if w.made.start_ms <= at_ms < w.made.end_ms
     ]
     return sum(
-        dict(each.demand).get(kind, 0)
+        amount_of(each.demand, kind)
         for each in holders
         if each.agent_id == agent_id and quota in world.chain(each.agent_type)
     )

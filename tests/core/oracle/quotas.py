@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from tests.core.oracle.budgets import Spending
 from tests.core.oracle.quota_spec import over_spec, window_over_spec
+from tests.core.oracle.sums import amount_of, counts_as, with_implied_sums
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Request, Reservation
@@ -22,6 +23,13 @@ class Limits(Spending):
     def charges(self, at_ms: int | None) -> Iterator[tuple[str, str, str, int]]:
         raise NotImplementedError
 
+    def known_kinds(self) -> list[str]:
+        raise NotImplementedError
+
+    def limits_of(self, quota: str) -> dict[str, int]:
+        """Return a quota's limits, including those that they imply on sums."""
+        return with_implied_sums(self.quotas[quota].limits, self.known_kinds())
+
     def chain(self, agent_type: str | None) -> list[str]:
         """Return a type's quota and its ancestors. None stands for usage without a charge."""
         name = agent_type if agent_type in self.quotas or agent_type is None else "default"
@@ -31,8 +39,10 @@ class Limits(Spending):
             name = self.quotas[name].parent
         return names
 
-    def charged(self, quota: str, kind: str) -> int:
-        return sum(a for _, k, q, a in self.charges(None) if k == kind and quota in self.chain(q))
+    def charged(self, quota: str, kind: str, at_ms: int | None = None) -> int:
+        """Return a subtree's usage of a kind or a sum."""
+        charges = self.charges(at_ms)
+        return sum(a for _, k, q, a in charges if counts_as(k, kind) and quota in self.chain(q))
 
     def booked_peak(self, quota: str, kind: str, until_ms: int) -> int:
         """Return the peak charge of the reservations that open before `until_ms`."""
@@ -46,7 +56,7 @@ class Limits(Spending):
         return max(
             (
                 sum(
-                    dict(m.demand).get(kind, 0)
+                    amount_of(m.demand, kind)
                     for m in ahead
                     if m.start_ms <= other.start_ms < m.end_ms
                 )
@@ -58,10 +68,10 @@ class Limits(Spending):
     def window_over_quota(self, request: Request, start_ms: int, end_ms: int) -> bool:
         """Return whether a quota forbids a reservation."""
         for quota in self.chain(request.agent_type):
-            limits = dict(self.quotas[quota].limits)
-            for kind, amount in request.demand:
+            for kind, limit in self.limits_of(quota).items():
+                amount = amount_of(request.demand, kind)
                 full = self.window_usage(quota, kind, start_ms, end_ms) + amount
-                if full > limits.get(kind, full) and not self.quotas[quota].allowance.soft:
+                if amount and full > limit and not self.quotas[quota].allowance.soft:
                     return True
         return window_over_spec(self, request, start_ms, end_ms)  # type: ignore[arg-type]  # World
 
@@ -70,13 +80,11 @@ class Limits(Spending):
         ahead = [w.made for w in self.reservations.values() if not w.open]
         starts = [m.start_ms for m in ahead if start_ms < m.start_ms < end_ms]
         booked = {t: self.booked_at(quota, kind, t) for t in (start_ms, *starts)}
-        charges = self.charges(start_ms)
-        lasting = sum(a for _, k, q, a in charges if k == kind and quota in self.chain(q))
-        return lasting - booked[start_ms] + max(booked.values())
+        return self.charged(quota, kind, start_ms) - booked[start_ms] + max(booked.values())
 
     def booked_at(self, quota: str, kind: str, at_ms: int) -> int:
         return sum(
-            dict(w.made.demand).get(kind, 0)
+            amount_of(w.made.demand, kind)
             for w in self.reservations.values()
             if not w.open
             and w.made.start_ms <= at_ms < w.made.end_ms
@@ -93,9 +101,9 @@ class Limits(Spending):
         over = [
             (quota, kind)
             for quota in self.chain(request.agent_type)
-            for kind, amount in request.demand
+            for kind, limit in self.limits_of(quota).items()
             if not self.quotas[quota].allowance.soft
-            and (limit := dict(self.quotas[quota].limits).get(kind)) is not None
+            and (amount := amount_of(request.demand, kind))
             and self.charged(quota, kind)
             + self.booked_peak(quota, kind, until_ms)
             + amount * members

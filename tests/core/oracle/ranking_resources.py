@@ -10,6 +10,7 @@ from raftalloc.core.model.events import READY, Granted, Queued
 from raftalloc.core.model.quotas.quota_spec import NO_COUNT_LIMIT
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.quota_spec import forest_of
+from tests.core.oracle.sums import amount_of
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World
@@ -121,7 +122,7 @@ def _amount_in(world: World, resource: Supply, grant: Granted) -> int:
     if kind == COUNT:
         return 1
     if resource.quota or total(world, resource._replace(limit=0)) == world.total(kind):
-        return dict(grant.demand).get(kind, 0)
+        return amount_of(grant.demand, kind)
     if kind == "gpu":
         return sum(n for card, n in grant.devices if (grant.node_id, int(card)) in resource.places)
     parts = zip(grant.demand, grant.suppliers, strict=True)
@@ -172,7 +173,8 @@ def _supplies(world: World, queued: Queued) -> dict[Supply, int]:
             continue
         ready = (each for each in free if world.rows[each].state == READY)
         fits[Supply(kind, frozenset(places))] = sum(free[each] // amount for each in ready)
-    amounts = dict(queued.demand) | {COUNT: 1}
+    amounts = {kind: n for kind in world.known_kinds() if (n := amount_of(queued.demand, kind))}
+    amounts[COUNT] = 1
     for quota in () if queued.reservation_id else world.chain(queued.agent_type):
         for rule, kind, limit, taken in _limits(world, quota, amounts):
             supply = Supply(kind, frozenset({(quota, rule)}), quota, limit)
@@ -184,7 +186,7 @@ def _limits(world: World, quota: str, kinds):
     spec = world.quotas[quota].allowance
     if spec.soft:
         return
-    for kind, limit in world.quotas[quota].limits:
+    for kind, limit in world.limits_of(quota).items():
         if kind in kinds:
             yield "limit", kind, limit, world.charged(quota, kind)
     if spec.allocations_max != NO_COUNT_LIMIT:

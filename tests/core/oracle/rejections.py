@@ -5,6 +5,7 @@ from raftalloc.core.model.commands import CommandEnvelope
 from tests.core.oracle import admission
 from tests.core.oracle.quota_spec import agent_limits_of, over_counts
 from tests.core.oracle.reference import Request, Reservation, World
+from tests.core.oracle.sums import Amounts, budgeted_amount
 
 IDEMPOTENCY_CODES = (rejections.KEY_EXPIRED, rejections.KEY_REUSED, rejections.KEYS_EXHAUSTED)
 
@@ -26,8 +27,7 @@ def check_rejection(world: World, event: events.Refused, envelope: CommandEnvelo
         case commands.Reserve():
             _check_booking(world, event, command)
         case commands.DelegateBudget():
-            if not admission.budget_may_be_committed(world, command.agent_type, command.amounts):
-                world.check_delegation_rejection(code, command)
+            world.check_delegation_rejection(code, command)
         case _:
             assert code != rejections.UNSATISFIABLE
 
@@ -46,9 +46,7 @@ def check_blocked(world: World, command: commands.Allocate, code: str | None) ->
     elif code == rejections.QUOTA_EXCEEDED:
         assert world.over_quota(*run) or admission.quota_may_be_held(world, command)
     elif code == rejections.BUDGET_EXCEEDED:
-        assert world.over_budget(*run) or admission.budget_may_be_committed(
-            world, command.agent_type, command.demand
-        )
+        assert world.over_budget(*run)
     elif code:
         assert code == rejections.NO_CAPACITY
         assert admission.imposed_ends(world, command) or not world.over_quota(*run), (
@@ -107,7 +105,7 @@ def _check_draw(world: World, code: str, command: commands.Allocate, principal: 
         assert has_claims or over_counts(world, Request.of(command), chain, command.count)
     elif code == rejections.BUDGET_EXCEEDED:
         chain = world.chain(reservation.made.agent_type)
-        assert any(quota in chain and each.kind in dict(demand) for quota, each in world.budgets())
+        assert _has_budget(world, chain, demand)
     elif "gpu" in dict(demand):  # The remaining units may be spread over several devices.
         assert code in (rejections.RESERVATION_AT_RISK, rejections.RESERVATION_EXHAUSTED)
     elif code == rejections.RESERVATION_AT_RISK:
@@ -139,8 +137,13 @@ def check_waiting_draw(world: World, queued: events.Queued) -> None:
         or not _suppliers_match(world, reservation, queued)
         or any(plan.held for plan in world.plans.values())
         or over_counts(world, Request.of(queued), chain, members)
-        or any(quota in chain and each.kind in rows for quota, each in world.budgets())
+        or _has_budget(world, chain, queued.demand)
     ), f"draw {queued.request_id} is pending but fits"
+
+
+def _has_budget(world: World, chain: list[str], demand: Amounts) -> bool:
+    budgets = world.budgets()
+    return any(quota in chain and budgeted_amount(demand, each.kind) for quota, each in budgets)
 
 
 def _suppliers_match(world: World, reservation: Reservation, source: admission.Source) -> bool:

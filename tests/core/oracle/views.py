@@ -17,6 +17,10 @@ def check_views(state: State, world: World) -> None:
         quota = views.quota(state, name)
         assert quota is not None
         used = {k: world.charged(name, k) for k in [*world.known_kinds()]}
+        named = dict(world.quotas[name].limits)
+        for total in world.limits_of(name).keys() - named.keys():
+            # A kind shows the usage that its limit is compared with.
+            used[total.removesuffix(".*")] = world.charged(name, total)
         assert dict(quota.used) == {kind: amount for kind, amount in used.items() if amount}
     shown = views.allocations(state, limit=len(world.live) + 1)
     assert [a.allocation_id for a in shown] == sorted(world.live)

@@ -12,6 +12,7 @@ from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.query import agent_usage, views
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
+from tests.core.oracle.sums import amount_of
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import Harness
 from tests.core.support.walk import Walk
@@ -32,6 +33,9 @@ def usage_from_grants(walk_state, under: str) -> dict[tuple[str, str], Counter[s
         if window.open and window.agent_type in below:
             held = found.setdefault((window.agent_id, window.agent_type), Counter())
             held.update(dict(window.remaining))
+    sums = [kind for kind in walk_state.kinds.names if kind.endswith(".*")]
+    for held in found.values():
+        held += Counter({total: amount_of(held.items(), total) for total in sums})
     return found
 
 
