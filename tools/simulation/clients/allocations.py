@@ -200,6 +200,7 @@ class Caller:
         if isinstance(command, Allocate) and command.priority < CRITICAL:
             rank = command.priority
         call = Call(timeout_seconds=DEADLINE_SECONDS, delay_seconds=self.delay_seconds)
+        call.started_at = process.clock.monotonic()  # The time to shed the call counts from here.
         try:
             return await process.intake.run(process.writer.commit(envelope, call), call, rank)
         except TimeoutError:

@@ -226,7 +226,7 @@ class RateClient:
 
     async def _serve(self, process: ReplicaProcess, request: DrawRequest) -> None:
         try:
-            call = Call(timeout_seconds=CALL_SECONDS)
+            call = Call(timeout_seconds=CALL_SECONDS, started_at=process.clock.monotonic())
             result = await process.intake.run(_draw(process, request, call), call)
         except RaftallocError as error:
             result = error
