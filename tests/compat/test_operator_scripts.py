@@ -29,9 +29,11 @@ RESULTS = {
         "efficiency": ["cpu", "memory"],
         "bottlenecks": {"speech": 1},
         "forecast": ["time", "kind", "mean", "lower", "upper", "capacity", "unit"],
-        "audit": 3,
+        "audit": 2,
     },
 }
+REPEAT_AUDITED = {"summarize_csv_files": RESULTS["summarize_csv_files"] | {"audit": 3}}
+"""Before 0.12.0, `set_quota` recorded unchanged limits too. The changelog has an upgrade step."""
 DIFFERENCES = {
     "0.10.0": {
         "retry_during_drain": "Rejected",
@@ -41,9 +43,11 @@ DIFFERENCES = {
         "deployer_applies_export": 5,
         "customers_share_a_process": ["refused", "refused"],
         "count_live_rows": ["live", "ended"],
-    }
+        **REPEAT_AUDITED,
+    },
+    "0.11.0": REPEAT_AUDITED,
 }
-"""The wrong results of each release."""
+"""The results of each release that were wrong, or that have changed on purpose."""
 
 
 @contextmanager
