@@ -89,7 +89,7 @@ _QUERIES: Final = {
     "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
     "shortages": Query(
-        rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest), LIVE_SECONDS, QUEUE_SECONDS_MAX
+        rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest), LIVE_SECONDS, 60.0
     ),
     "try_defaults": Query(scheduling.find_try_defaults, REPORT_SECONDS),
     "try_request": Query(scheduling.try_request, DETAIL_SECONDS, QUEUE_SECONDS_MAX),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 ROWS: Final = 25
 ESTIMATE_CALLS_MAX: Final = 6
 EXPLAIN_SECONDS: Final = 2.0
+SLOW_EXPLAIN_SECONDS: Final = 0.005
+EXPLAIN_PAUSE_SECONDS: Final = 0.04
+"""Follows a slow explanation. In an unbroken series, a write would wait behind one at each of its steps."""
 SEARCH_PAGE_SIZE: Final = 1000
 SEARCH_PAGES_MAX: Final = 10
 
@@ -92,6 +96,7 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
     at_index = page.index if "at_time_ms" in arguments else 0
     # For a request that has just left the queue, Explain replays history, which can be slow.
     timeout = None if at_index else EXPLAIN_SECONDS
+    clock = asyncio.get_running_loop().time
     reasons: dict[int, object] = {}
     for row in page.rows:
         request = allocator_pb2.ExplainRequest(
@@ -100,12 +105,15 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
             without_estimate=True,
             without_changes=True,
         )
+        started = clock()
         try:
             explanation = await client.allocator.explain(request, timeout=timeout)
         except (Rejected, Unavailable):
             continue
         if not explanation.HasField("decision"):
             reasons[row.request.request_id] = explanation
+        if clock() - started > SLOW_EXPLAIN_SECONDS:
+            await asyncio.sleep(EXPLAIN_PAUSE_SECONDS)
     return reasons
 
 

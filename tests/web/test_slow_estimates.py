@@ -88,7 +88,7 @@ def test_polling_slows_down_if_the_estimate_never_arrives(run):
 
 @pytest.mark.parametrize(
     ("name", "open_pages", "lifetime"),
-    [("shortages", 1, 4), ("shortages", 3, 12), ("shortages", 10, 30), ("queue_settings", 10, 4)],
+    [("shortages", 1, 4), ("shortages", 3, 12), ("shortages", 10, 40), ("queue_settings", 10, 4)],
 )
 def test_users_with_open_pages_share_the_time_of_a_costly_query(run, name, open_pages, lifetime):
     now = 0.0

@@ -204,11 +204,11 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     if not 0 < len(holders) <= len(state.queue.requests):
         return False
     # Usually some holder has no pending request at all, which is much quicker to see.
-    pending = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
-    work.spend(min(len(state.queue.requests), PENDING_CHECKED_MAX) // 10)
-    agents = dict.fromkeys([each.queued.agent_id for each in pending])
-    if not all(state.strings.text(each) in agents for each in holders.tolist()):
-        return False
+    if agents_by_type := state.queue.turns.by_type.values():  # Empty unless agents take turns.
+        for holder in work.counted(holders.tolist(), len(agents_by_type) // 10 + 1):
+            agent_id = state.strings.text(holder)
+            if not any(agent_id in agents for agents in agents_by_type):
+                return False
     waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
     return bool(np.isin(holders, waiting).all())
 
@@ -302,7 +302,7 @@ def _amounts(state: State, shortage: Shortage) -> Column:
         return amounts
     for position in range(int(columns["kind_count"][used].max(initial=0))):
         counts = columns["kinds"][used, position] == kind
-        if shortage.suppliers:
+        if shortage.suppliers and counts.any():
             counts &= np.isin(columns["suppliers"][used, position], shortage.supplier_rows)
         amounts += columns["amounts"][used, position] * counts
     if shortage.models:

@@ -158,7 +158,8 @@ class Survey:
 
 
 def supplier_pools(state: State, shortage: Shortage) -> list[str]:
-    rows = work.counted(shortage.supplier_rows.tolist(), 1)
+    rows = shortage.supplier_rows.tolist()
+    work.spend(len(rows) // 4)
     return list(dict.fromkeys(map(state.fleet.pool, rows)))
 
 
@@ -214,7 +215,7 @@ def _demands(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand, int
         return
     for option, whole in work.counted(feasibility.known_options(state, queued), _BUCKET_COST):
         demand, members = blocking_role(state, whole, feasibility.required_members(state, option))
-        if booking := state.find_reservation(queued.reservation_id):
+        if queued.reservation_id and (booking := state.find_reservation(queued.reservation_id)):
             reserved = state.kinds.columns(booking.demand)
             rest = tuple(part for part in demand.provider_parts if part[0] not in reserved)
             demand = replace(demand, node_parts=(), provider_parts=rest)
