@@ -1,7 +1,9 @@
 """The guide's script runs a command only while it holds the resources."""
 
 import os
+import signal
 import subprocess
+import time
 
 import pytest
 
@@ -24,7 +26,7 @@ def start(tenant, program):
     def start(*command, amount=2, shell="sh"):
         arguments = [program(shell), SCRIPT, f'{{"{tenant.kind}": {amount}}}', *command]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        return subprocess.Popen(arguments, env=variables, text=True, **pipes)
+        return subprocess.Popen(arguments, env=variables, text=True, process_group=0, **pipes)
 
     return start
 
@@ -75,12 +77,14 @@ def test_the_command_does_not_outlive_the_script(tenant, start, stop, load):
     assert tenant.load() == load
 
 
-def test_a_child_that_is_slow_to_stop_keeps_the_resources(tenant, start, program):
-    program("pgrep")
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_a_child_that_is_slow_to_stop_keeps_the_resources(tenant, start, send):
     child = "trap 'sleep 1; echo stopping; read line; exit' TERM; echo started; while :; do sleep 0.1; done"
     script = start("sh", "-c", 'sh -c "$0"; true', child)
     assert script.stdout.readline() == "started\n"
-    script.terminate()
+    if send is os.killpg:  # This orphans the child at once, so the script must have seen it before.
+        time.sleep(5)
+    send(script.pid, signal.SIGTERM)
     assert script.stdout.readline() == "stopping\n"
     assert tenant.load() == (1, 0)
     assert (finish(script)[0], tenant.load()) == (143, (0, 0))
