@@ -100,8 +100,9 @@ SPECS: Final = (
             ),
             Variant(
                 "max_nodes",
-                "{reservations} reservations are waiting for new nodes of pool {subject}",
-                "keep a template that fits them and a maximum that leaves room for them, or cancel them",
+                "{reservations} reservations are waiting for new nodes of pool {subject}, "
+                "and need a maximum of at least {nodes}",
+                "keep that maximum and a template that fits them, or cancel them",
             ),
         ),
     ),
