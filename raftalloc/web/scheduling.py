@@ -23,7 +23,10 @@ ESTIMATE_CALLS_MAX: Final = 6
 EXPLAIN_SECONDS: Final = 2.0
 SLOW_EXPLAIN_SECONDS: Final = 0.005
 EXPLAIN_PAUSE_SECONDS: Final = 0.04
-"""Follows a slow explanation. In an unbroken series, a write would wait behind one at each of its steps."""
+"""Separates a full page of slow explanations, or a write would wait behind one at each of its steps.
+
+Such a page is refreshed rarely anyway. For a cheaper one, the pauses would count as its cost.
+"""
 SEARCH_PAGE_SIZE: Final = 1000
 SEARCH_PAGES_MAX: Final = 10
 
@@ -97,6 +100,7 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
     # For a request that has just left the queue, Explain replays history, which can be slow.
     timeout = None if at_index else EXPLAIN_SECONDS
     clock = asyncio.get_running_loop().time
+    should_pause = len(page.rows) == ROWS
     reasons: dict[int, object] = {}
     for row in page.rows:
         request = allocator_pb2.ExplainRequest(
@@ -112,7 +116,8 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
             continue
         if not explanation.HasField("decision"):
             reasons[row.request.request_id] = explanation
-        if clock() - started > SLOW_EXPLAIN_SECONDS:
+        should_pause &= clock() - started > SLOW_EXPLAIN_SECONDS
+        if should_pause:
             await asyncio.sleep(EXPLAIN_PAUSE_SECONDS)
     return reasons
 

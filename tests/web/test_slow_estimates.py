@@ -9,7 +9,7 @@ from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.queue_pb2 import GetQueueResponse, ListQueueResponse
 from raftalloc.web import queries
 from raftalloc.web.cache import Fetched, QueryCache
-from raftalloc.web.scheduling import estimate_pending
+from raftalloc.web.scheduling import estimate_pending, explain_pending
 from raftalloc.web.sessions import Sessions
 
 NOT_READY = {"unknown": "NOT_READY"}
@@ -114,3 +114,28 @@ def test_users_with_open_pages_share_the_time_of_a_costly_query(run, name, open_
             return results[-1].lifetime
 
     assert run(scenario()) == pytest.approx(lifetime)
+
+
+@pytest.mark.parametrize(
+    ("rows", "seconds", "pauses"), [(25, 0.01, 25), (25, 0.001, 0), (3, 0.01, 0)]
+)
+def test_only_a_full_page_of_slow_explanations_has_pauses(run, rows, seconds, pauses):
+    now = 0.0
+
+    async def explain(_request, timeout):
+        nonlocal now
+        now += seconds
+        return ExplainResponse()
+
+    client = AsyncMock()
+    client.allocator.explain = explain
+    client.queue.list_queue.return_value = ListQueueResponse(
+        rows=[{"request": {"request_id": each}} for each in range(rows)]
+    )
+
+    async def scenario():
+        clock = patch.object(asyncio.get_running_loop(), "time", lambda: now)
+        with clock, patch("asyncio.sleep") as sleep:
+            return len(await explain_pending(client, {})), sleep.await_count
+
+    assert run(scenario()) == (rows, pauses)

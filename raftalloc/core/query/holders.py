@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Container, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -204,13 +204,22 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     if not 0 < len(holders) <= len(state.queue.requests):
         return False
     # Usually some holder has no pending request at all, which is much quicker to see.
-    if agents_by_type := state.queue.turns.by_type.values():  # Empty unless agents take turns.
-        for holder in work.counted(holders.tolist(), len(agents_by_type) // 10 + 1):
-            agent_id = state.strings.text(holder)
-            if not any(agent_id in agents for agents in agents_by_type):
-                return False
+    groups = _waiting_agents(state)
+    for holder in work.counted(holders.tolist(), len(groups) // 10 + 1):
+        agent_id = state.strings.text(holder)
+        if not any(agent_id in agents for agents in groups):
+            return False
     waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
     return bool(np.isin(holders, waiting).all())
+
+
+def _waiting_agents(state: State) -> Collection[Container[str]]:
+    """Return the IDs of the agents with pending requests, in one or more groups."""
+    if by_type := state.queue.turns.by_type:  # It is kept only if agents take turns.
+        return by_type.values()
+    pending = islice(state.queue.requests.values(), PENDING_CHECKED_MAX)
+    work.spend(min(len(state.queue.requests), PENDING_CHECKED_MAX) // 10)
+    return [dict.fromkeys([each.queued.agent_id for each in pending])]
 
 
 def is_ordinary_wait(state: State, shortage: Shortage) -> bool:
