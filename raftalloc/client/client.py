@@ -229,7 +229,7 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
     session_ids = [
         session_id for owner in owners for session_id in owner._caller.sessions.take_closable()
     ]
-    await through._caller.writes.close(session_ids)
+    await through._caller.close_sessions(session_ids)
 
 
 async def disconnect_if_idle(client: Client) -> None:
@@ -245,7 +245,7 @@ def call_timeout(client: Client) -> float:
 
 def explain_outages(client: Client, find_remedy: Callable[[], str]) -> None:
     """Add a remedy to the error of each call that cannot reach the cluster."""
-    client._caller.find_outage_remedy = find_remedy
+    client._caller.outages.find_remedy = find_remedy
 
 
 def observe_calls(client: Client, before_call: Callable[[str], None]) -> None:

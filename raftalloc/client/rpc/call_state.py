@@ -4,12 +4,23 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.rpc.channels import WrongName
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.rpc.surge import HANDSHAKE_SHARE
 from raftalloc.client.rpc.timers import loop_time
-from raftalloc.errors import NoLeader, RaftallocError, Unavailable
+from raftalloc.errors import (
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RaftallocError,
+    ReplicaFailed,
+    Unavailable,
+)
+
+if TYPE_CHECKING:
+    from raftalloc.client.rpc.outages import Outages
 
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
@@ -32,6 +43,7 @@ class Effect(Enum):
 class CallState:
     """A call's options, up to `retries_shed`, and its progress. Times are those of the event loop."""
 
+    outages: Outages
     method: str
     timeout: float
     deadline: float
@@ -77,12 +89,40 @@ class CallState:
     def on_failure(self, error: RaftallocError) -> None:
         """Record that the attempt in flight failed with an error that may be retried."""
         self.last_error = error
+        if isinstance(error, WrongName):
+            self.hostname_mismatches += 1
+        else:
+            self.hostname_mismatches = 0
         if self.is_write and not isinstance(error, (Unavailable, UnknownMethod)):
             self.effect = Effect.UNKNOWN
         else:
             self.on_refusal()
 
-    def confirm_outage(self, error: RaftallocError) -> bool:
+    def raise_if_final(self, error: RaftallocError, round_size: int) -> None:
+        """Raise the call's error if a round of `round_size` endpoints shows that no retry can help."""
+        has_tried_all = self.attempts >= round_size
+        is_misnamed = self.hostname_mismatches >= round_size
+        if is_misnamed or (has_tried_all and isinstance(error, ReplicaFailed)):
+            # A refusal of this attempt must not hide that an earlier one may have been applied.
+            if self.maybe_applied and isinstance(error, (WrongName, UnknownMethod)):
+                raise self.exhausted_error() from error
+            raise error
+        if self._confirm_outage(error) and has_tried_all:
+            raise self.exhausted_error("the cluster has no quorum; ") from error
+
+    def exhausted_error(self, cause: str = "") -> RaftallocError:
+        """Build the error for a call that has exhausted its retries."""
+        name = self.method.removeprefix("/raftalloc.api.v1.")
+        summary = f"{name}: {cause}gave up after {self.attempts} attempts"
+        last = f"; last error: {self.last_error}" if self.last_error is not None else ""
+        if self.maybe_applied:
+            message = f"{summary}, one of which may have been applied{last}"
+            return OutcomeUnknown(self.outages.with_remedy(message))
+        if isinstance(self.last_error, Overloaded):
+            return Overloaded(summary + last, retry_after=self.last_error.retry_after)
+        return Unavailable(self.outages.with_remedy(summary + last))
+
+    def _confirm_outage(self, error: RaftallocError) -> bool:
         """Track reports of a long outage, and return whether the call should give up."""
         if isinstance(error, NoLeader) and error.leaderless_for > max(self.timeout, OUTAGE_S_MIN):
             if self.outage_seen_at is None:

@@ -13,10 +13,13 @@ from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import NotLeader, OutcomeUnknown, Overloaded, Unavailable
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.sender import Sender
+    from raftalloc.client.rpc.routing import Router
     from raftalloc.client.rpc.transport import Response
+    from raftalloc.errors import RaftallocError
 
 LONG_POLL_BACKOFF_S: Final = 0.75
 LONG_POLL_BACKOFF_S_MAX: Final = 4.0
@@ -25,9 +28,17 @@ LONG_POLL_BACKOFF_S_MAX: Final = 4.0
 class LongPolls:
     """The long polls of one client."""
 
-    def __init__(self, caller: Sender) -> None:
-        self._caller = caller
-        self._router = caller.router
+    def __init__(
+        self,
+        router: Router,
+        record_failure: Callable[[str, RaftallocError], None],
+        timeout: float,
+        attempt_timeout: float,
+    ) -> None:
+        self._router = router
+        self._record_failure = record_failure
+        self._timeout = timeout
+        self._attempt_timeout = attempt_timeout
         self._open: dict[str, set[asyncio.Timeout]] = {}
         """The scopes of the open calls, by address."""
 
@@ -60,11 +71,9 @@ class LongPolls:
                 if not failures or loop_time() - sent_at > IDLE_PING_AFTER_S:
                     failures = 0
                     failed_at = loop_time()
-                if loop_time() - failed_at >= (
-                    self._caller.timeout if timeout is None else timeout
-                ):
+                if loop_time() - failed_at >= (self._timeout if timeout is None else timeout):
                     message = f"gave up after {failures + 1} attempts: {error}"
-                    raise Unavailable(self._caller.with_remedy(message)) from error
+                    raise Unavailable(self._router.outages.with_remedy(message)) from error
             await long_poll_backoff(failures)
             failures += 1
 
@@ -79,7 +88,7 @@ class LongPolls:
     ) -> Response:
         """Make one attempt of `poll`. Call `long_poll_backoff` before the next."""
         address = self._router.pick()
-        seconds = max(wait, 0) + self._caller.attempt_timeout
+        seconds = max(wait, 0) + self._attempt_timeout
         metadata = ((PING_AFTER, str(URGENT_PING_AFTER_S if urgent else IDLE_PING_AFTER_S)),)
         polls = self._open.setdefault(address, set())
         try:
@@ -93,7 +102,7 @@ class LongPolls:
         except Overloaded:
             raise
         except (Unavailable, OutcomeUnknown) as error:
-            self._caller.record_failure(address, error)
+            self._record_failure(address, error)
             raise
         finally:
             polls.discard(scope)

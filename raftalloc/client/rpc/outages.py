@@ -40,6 +40,7 @@ class Outages:
         self._warned_at: dict[str, float] = {}
         self._untrusted: set[str] = set()
         self.find_known_cluster: Callable[[], KnownCluster | None] = lambda: None
+        self.find_remedy: Callable[[], str] = lambda: ""
         self.is_client_closed = False
         self.has_response = False
         self.is_congested = False
@@ -54,6 +55,11 @@ class Outages:
     def has_recent_failure(self) -> bool:
         """Whether calls are being attempted in vain."""
         return self._started_at is not None and self._now() <= self._failed_at + FAILURE_GAP_S_MAX
+
+    def with_remedy(self, message: str) -> str:
+        """Add the remedy for an outage, if one is known, to the message of a failed call."""
+        remedy = self.find_remedy()
+        return f"{message}; {remedy}" if remedy else message
 
     def explains_wait(self, waited_s: float) -> bool:
         """Return whether attempts were failing before a call began its wait, or keep failing."""

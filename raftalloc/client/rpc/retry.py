@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.rpc.call_state import CallState
-from raftalloc.client.rpc.channels import WrongName
 from raftalloc.client.rpc.jitter import jitter
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.long_polls import LongPolls
@@ -38,7 +38,6 @@ from raftalloc.client.rpc.status import (
     UNHURRIED_DELAY_S,
     OtherCluster,
     Reconnected,
-    UnknownMethod,
 )
 from raftalloc.client.rpc.surge import WAIT_S_MIN
 from raftalloc.client.rpc.timers import check_timeout, loop_time
@@ -70,6 +69,9 @@ OUTAGE_BACKOFF_FRACTION: Final = 0.5
 OUTAGE_BACKOFF_S_MAX: Final = 2.0
 BACKGROUND_DOUBLINGS_MAX: Final = 3
 """A background call backs off to eight times its delay: about 8% of a lease at most."""
+CLOSE_TIMEOUT_S: Final = 1.0
+"""The longest that closing its sessions can delay a client's exit."""
+_CLOSE_SESSION: Final = "/raftalloc.api.v1.Allocator/CloseSession"
 
 _log = logging.getLogger(__name__)
 
@@ -89,11 +91,10 @@ class Caller:
         self.outages = router.outages
         self._timeout = check_timeout(timeout)
         self._attempt_timeout = check_timeout(attempt_timeout)
-        self.writes = SessionWrites(self)
-        self.sessions = self.writes.pool
-        self.long_polls = LongPolls(self)
+        self._writes = SessionWrites(self._start_call, self.send_with_retries)
+        self.sessions = self._writes.pool
+        self.long_polls = LongPolls(router, self.record_failure, timeout, attempt_timeout)
         self.shedding = Shedding(self._attempt_timeout)
-        self.find_outage_remedy: Callable[[], str] = lambda: ""
         self.before_call: Callable[[str], None] = lambda _method: None
         self.faults = 0
         """Total failed attempts, retried or not."""
@@ -130,7 +131,7 @@ class Caller:
         With `is_long`, the attempt timeout does not apply. With `address`, only that replica is tried.
         For `delay`, see `write`.
         """
-        state = self.start_call(method, timeout, is_long=is_long, address=address, delay=delay)
+        state = self._start_call(method, timeout, is_long=is_long, address=address, delay=delay)
         stale = stale or self._stale
         metadata = ((READ, "any"),) if stale else ()
         return await self.send_with_retries(state, request, response_type, metadata, stale=stale)
@@ -153,10 +154,27 @@ class Caller:
         `receipts` has an entry for each row without an idempotency of its own.
         Without `retries_shed`, a write that was shed and not applied raises `Overloaded` at once.
         """
-        state = self.start_call(
+        state = self._start_call(
             method, timeout, is_write=True, delay=delay, retries_shed=retries_shed
         )
-        return await self.writes.send(state, request, response_type, receipts, metadata)
+        return await self._writes.send(state, request, response_type, receipts, metadata)
+
+    async def close_sessions(self, session_ids: Sequence[int]) -> None:
+        """Try to close sessions within `CLOSE_TIMEOUT_S`. Those that remain expire by themselves."""
+        closings = [
+            self.call_replica(
+                "",
+                _CLOSE_SESSION,
+                allocator_pb2.CloseSessionRequest(session=session_id),
+                allocator_pb2.CloseSessionResponse,
+                timeout=CLOSE_TIMEOUT_S,
+            )
+            for session_id in session_ids
+        ]
+        if closings:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await asyncio.gather(*closings, return_exceptions=True)
 
     async def call_replica(
         self,
@@ -201,7 +219,7 @@ class Caller:
                     continue  # A reported leader or a removed endpoint was tried in addition.
                 if not retries_left:
                     if is_unknown or type(error) is Unavailable:
-                        raise Unavailable(self.with_remedy(str(error))) from error
+                        raise Unavailable(self.outages.with_remedy(str(error))) from error
                     raise
                 retries_left -= 1
                 continue
@@ -293,7 +311,7 @@ class Caller:
         while True:
             remaining_s = state.deadline - loop_time()
             if remaining_s <= 0:
-                raise self.exhausted_error(state)
+                raise state.exhausted_error()
             address = state.address or (self._router.pick_any() if stale else self._router.pick())
             seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
             if state.attempts and not state.is_long and (surge := self._router.surge_at(address)):
@@ -334,25 +352,13 @@ class Caller:
             and loop_time() - state.sent_at >= WAIT_S_MIN
         )
         self.record_failure(address, error, state.handshake_by)
-        state.hostname_mismatches = (
-            state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
-        )
-        if state.hostname_mismatches >= round_size:
-            if state.maybe_applied:
-                raise self.exhausted_error(state) from error
-            raise error
-        if isinstance(error, ReplicaFailed) and state.attempts >= round_size:
-            if isinstance(error, UnknownMethod) and state.maybe_applied:
-                raise self.exhausted_error(state) from error
-            raise error
-        if state.confirm_outage(error) and state.attempts >= round_size:
-            raise self.exhausted_error(state, "the cluster has no quorum; ") from error
+        state.raise_if_final(error, round_size)
         if isinstance(error, Overloaded):
             retry_by = self.shedding.plan_retry(state, error)
             if retry_by is None:
-                raise self.exhausted_error(state) from error
+                raise state.exhausted_error() from error
             if state.is_write and state.sheds == state.attempts:
-                raise Shed(error, retry_by)
+                raise Shed(error.retry_after, retry_by)
             await self.wait_to_retry(error, state.attempts - 1, retry_by)
         elif state.attempts >= round_size and not has_waited_in_surge:
             count = state.attempts - round_size
@@ -364,24 +370,7 @@ class Caller:
             else:
                 await self.backoff(count, state.deadline)
 
-    def with_remedy(self, message: str) -> str:
-        """Add the remedy for an outage, if one is known, to the message of a failed call."""
-        remedy = self.find_outage_remedy()
-        return f"{message}; {remedy}" if remedy else message
-
-    def exhausted_error(self, state: CallState, cause: str = "") -> RaftallocError:
-        """Build the error for a call that has exhausted its retries."""
-        name = state.method.removeprefix("/raftalloc.api.v1.")
-        summary = f"{name}: {cause}gave up after {state.attempts} attempts"
-        last = f"; last error: {state.last_error}" if state.last_error is not None else ""
-        if state.maybe_applied:
-            message = f"{summary}, one of which may have been applied{last}"
-            return OutcomeUnknown(self.with_remedy(message))
-        if isinstance(state.last_error, Overloaded):
-            return Overloaded(summary + last, retry_after=state.last_error.retry_after)
-        return Unavailable(self.with_remedy(summary + last))
-
-    def start_call(
+    def _start_call(
         self,
         method: str,
         timeout: float | None,
@@ -396,4 +385,6 @@ class Caller:
         self.before_call(method)
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         deadline = loop_time() + seconds
-        return CallState(method, seconds, deadline, is_write, is_long, address, delay, retries_shed)
+        return CallState(
+            self.outages, method, seconds, deadline, is_write, is_long, address, delay, retries_shed
+        )

@@ -8,8 +8,7 @@ its attempts can have been applied.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.rpc.call_state import CallState, Effect
@@ -22,7 +21,7 @@ from raftalloc.client.rpc.idempotency import (
 )
 from raftalloc.client.rpc.receipts import Receipt, mark_unknown
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
-from raftalloc.client.rpc.shedding import Shed
+from raftalloc.client.rpc.shedding import Shed, wait_for_retry_delay
 from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import (
     Forbidden,
@@ -34,24 +33,25 @@ from raftalloc.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.sender import Sender
     from raftalloc.client.rpc.transport import Response
 
-CLOSE_TIMEOUT_S: Final = 1.0
-"""The longest that closing its sessions can delay a client's exit."""
 _OPEN_SESSION: Final = "/raftalloc.api.v1.Allocator/OpenSession"
-_CLOSE_SESSION: Final = "/raftalloc.api.v1.Allocator/CloseSession"
 
 
 class SessionWrites:
-    """Opens and closes a client's sessions, and numbers its writes."""
+    """Opens a client's sessions, and numbers its writes."""
 
-    def __init__(self, caller: Sender) -> None:
-        self._caller = caller
+    def __init__(
+        self,
+        start_call: Callable[[str, float | None], CallState],
+        send_with_retries: Callable[..., Awaitable[Any]],
+    ) -> None:
+        self._start_call = start_call
+        self._send_with_retries = send_with_retries
         self.pool = SessionPool(self._open_session, loop_time)
         self._open_session_state: CallState | None = None
 
@@ -64,19 +64,20 @@ class SessionWrites:
         metadata: Sequence[tuple[str, str]],
     ) -> Response:
         """Send a write, and mark its receipts if its outcome stays unknown. Each round has new numbers."""
-        caller = self._caller
         while True:
             outgoing = type(request)()
             outgoing.CopyFrom(request)
             sequence_ranges = await self._assign_before_deadline(state, outgoing)
             try:
-                response = await caller.send_with_retries(state, outgoing, response_type, metadata)
+                response: Response = await self._send_with_retries(
+                    state, outgoing, response_type, metadata
+                )
             except Shed as shed:
                 # Numbers held while waiting would force other calls to open more sessions.
                 self.pool.release(*sequence_ranges)
-                await caller.wait_to_retry(shed.error, state.attempts - 1, shed.retry_by)
+                await wait_for_retry_delay(shed.retry_after, state.attempts - 1, shed.retry_by)
                 if loop_time() >= state.deadline:
-                    raise caller.exhausted_error(state) from None
+                    raise state.exhausted_error() from None
                 continue
             except Rejected as error:
                 if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
@@ -108,24 +109,6 @@ class SessionWrites:
             for sequence_range in sequence_ranges:
                 self.pool.forget(sequence_range.session)
 
-    async def close(self, session_ids: Sequence[int]) -> None:
-        """Try to close sessions within `CLOSE_TIMEOUT_S`. Those that remain expire by themselves."""
-        closings = [
-            self._caller.call_replica(
-                "",
-                _CLOSE_SESSION,
-                allocator_pb2.CloseSessionRequest(session=session_id),
-                allocator_pb2.CloseSessionResponse,
-                timeout=CLOSE_TIMEOUT_S,
-                is_write=True,
-            )
-            for session_id in session_ids
-        ]
-        if closings:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    await asyncio.gather(*closings, return_exceptions=True)
-
     async def _assign_before_deadline(
         self, state: CallState, outgoing: Message
     ) -> list[SequenceRange]:
@@ -150,13 +133,13 @@ class SessionWrites:
             async with asyncio.timeout_at(state.deadline):
                 return await self.pool.acquire_ranges(count)
         except TimeoutError as error:
-            raise self._caller.exhausted_error(self._open_session_state or state) from error
+            raise (self._open_session_state or state).exhausted_error() from error
 
     async def _open_session(self) -> int:
         """Open an idempotency session. A retry may open a spare one, which expires."""
-        state = self._open_session_state = self._caller.start_call(_OPEN_SESSION, None)
+        state = self._open_session_state = self._start_call(_OPEN_SESSION, None)
         request = allocator_pb2.OpenSessionRequest()
-        response = await self._caller.send_with_retries(
+        response: allocator_pb2.OpenSessionResponse = await self._send_with_retries(
             state, request, allocator_pb2.OpenSessionResponse
         )
         return response.session

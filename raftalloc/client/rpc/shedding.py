@@ -27,8 +27,8 @@ SHED_ATTEMPT_S_MIN: Final = 1.0
 class Shed(Exception):
     """Every attempt of a write was shed, so it can be retried with new sequence numbers."""
 
-    def __init__(self, error: Overloaded, retry_by: float) -> None:
-        self.error = error
+    def __init__(self, retry_after: float, retry_by: float) -> None:
+        self.retry_after = retry_after
         self.retry_by = retry_by
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.batching.columns import pack
 from raftalloc.client.client import Client
-from raftalloc.client.rpc import session_writes
+from raftalloc.client.rpc import retry
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, ReplicaFailed
 from raftalloc.server.embedded import open_embedded
 from tests.client.batching.support import RecordingTransport
@@ -148,7 +148,7 @@ def test_invalid_acknowledgement_names_its_field(with_cluster, sequence, acknowl
 
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 def test_close_succeeds_although_the_session_cannot_be_closed(with_cluster, monkeypatch, fault):
-    monkeypatch.setattr(session_writes, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(retry, "CLOSE_TIMEOUT_S", 0.05)
 
     async def scenario(cluster, client):
         attempts = []

@@ -68,7 +68,7 @@ class WaitDeadline:
                     return await call()
             except TimeoutError:
                 message = "the cluster did not serve the request before its wait ended"
-                raise Unavailable(self._caller.with_remedy(message)) from None
+                raise Unavailable(self._caller.outages.with_remedy(message)) from None
 
         return await self.retry(attempt, pause_s_max)
 

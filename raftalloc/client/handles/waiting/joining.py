@@ -101,7 +101,9 @@ class Submitter:
             async with asyncio.timeout(max(deadline.remaining_s, caller.timeout)):
                 await slots.acquire()
         except TimeoutError:
-            raise Unavailable(caller.with_remedy("timed out before the request was sent")) from None
+            raise Unavailable(
+                caller.outages.with_remedy("timed out before the request was sent")
+            ) from None
 
     async def _attempt(
         self,
@@ -115,7 +117,7 @@ class Submitter:
             ended, _ = await asyncio.wait([receipt.sender.task], timeout=timeout)
             if not ended:
                 raise OutcomeUnknown(
-                    self._client._caller.with_remedy("timed out waiting for a response")
+                    self._client._caller.outages.with_remedy("timed out waiting for a response")
                 )
             receipt.sender = None
         if receipt.is_unknown:
