@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -41,9 +40,6 @@ _OWN_OPTIONS: Final = ("local", "node_id", "pool", "provider", "cancel_on_loss",
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None), Priority})
 _PROGRAM_LENGTH_MAX: Final = 48
 _OTHER_NAMES_OF_WAIT: Final = ("timeout", "block", "blocking")
-
-
-_log = logging.getLogger(__name__)
 
 
 class AcquireOptions(TypedDict, total=False):

@@ -34,7 +34,30 @@ class BlockingManager(Protocol):
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T: ...
 
 
-class SyncAllocation:
+class _SyncHandle[Handle: (Allocation, Reservation)]:
+    """Reads its attributes from an asynchronous handle."""
+
+    def __init__(self, manager: BlockingManager, handle: Handle) -> None:
+        self._manager = manager
+        self.asynchronous: Handle = handle
+
+    if not TYPE_CHECKING:  # A type checker would accept any name.
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.asynchronous, name)
+
+    def __dir__(self) -> set[str]:
+        public: list[str] = [name for name in dir(self.asynchronous) if not name.startswith("_")]
+        return {*super().__dir__(), *public}
+
+    def __bool__(self) -> bool:
+        return self.asynchronous.success
+
+    def __repr__(self) -> str:
+        return repr(self.asynchronous)
+
+
+class SyncAllocation(_SyncHandle["Allocation"]):
     """A blocking `Allocation` with the same attributes. Leaving a `with` block releases it."""
 
     success: bool
@@ -64,27 +87,11 @@ class SyncAllocation:
     gpu_idle: timedelta | None
     index: int
 
-    def __init__(self, manager: BlockingManager, allocation: Allocation) -> None:
-        self._manager = manager
-        self.asynchronous = allocation
-
-    if not TYPE_CHECKING:  # A type checker would accept any name.
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self.asynchronous, name)
+    if not TYPE_CHECKING:  # A type checker would accept its use as a decorator.
 
         def __call__(self, _function: object) -> None:
             self.release()
             raise not_a_decorator()
-
-    def __dir__(self) -> set[str]:
-        return {*super().__dir__(), *_public_names(self.asynchronous)}
-
-    def __bool__(self) -> bool:
-        return self.success
-
-    def __repr__(self) -> str:
-        return repr(self.asynchronous)
 
     @property
     def members(self) -> tuple[SyncAllocation, ...]:
@@ -149,7 +156,7 @@ class SyncAllocation:
             self._manager.run(self.asynchronous.__aexit__(kind, error, traceback))
 
 
-class SyncReservation:
+class SyncReservation(_SyncHandle["Reservation"]):
     """A blocking `Reservation` with the same attributes."""
 
     name: str
@@ -172,24 +179,6 @@ class SyncReservation:
     pool: str
     shared_with: tuple[str, ...]
     occurrences: tuple[Occurrence, ...]
-
-    def __init__(self, manager: BlockingManager, reservation: Reservation) -> None:
-        self._manager = manager
-        self.asynchronous = reservation
-
-    if not TYPE_CHECKING:  # A type checker would accept any name.
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self.asynchronous, name)
-
-    def __dir__(self) -> set[str]:
-        return {*super().__dir__(), *_public_names(self.asynchronous)}
-
-    def __bool__(self) -> bool:
-        return self.success
-
-    def __repr__(self) -> str:
-        return repr(self.asynchronous)
 
     def refresh(self) -> None:
         """Fetch the current state. See `Reservation.refresh`."""
@@ -224,7 +213,3 @@ class _ThreadRunner:
             coroutine.close()
             raise already_released(self._allocation)
         return session.thread.block_on(coroutine)
-
-
-def _public_names(handle: object) -> list[str]:
-    return [name for name in dir(handle) if not name.startswith("_")]

@@ -8,7 +8,9 @@ import pytest
 
 from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.client.model.budgets import format_budgets
-from raftalloc.client.model.quotas import parse_quota_node, replace_settings
+from raftalloc.client.model.patches.quota_settings import parse_quota_patch
+from raftalloc.client.model.patches.quotas import apply_quota_patch
+from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.quantities import parse_amount
 from raftalloc.values.rates import Rate, parse_rate
@@ -88,7 +90,7 @@ def test_long_periods_in_limits_become_budgets():
         "api_quota.a": "600/min",
         "query_capacity": "1000/hour",
     }
-    quota = parse_quota_node("team", {"limits": limits, "budgets": {"gpu": "1h/week"}}, path="")
+    quota = parse_quota_node("team", {"limits": limits, "budgets": {"gpu": "1h/week"}})
     assert dict(quota.limits) == {
         "cpu": 2000,
         "api_quota": 10_000_000,
@@ -103,15 +105,15 @@ def test_long_periods_in_limits_become_budgets():
 
 
 def test_cap_keeps_the_warnings_of_the_budget_it_replaces():
-    quota = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,warn=50%"}}, path="")
-    replace_settings(quota, {"limits": {"api_quota": "7/hour"}})
+    quota = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,warn=50%"}})
+    apply_quota_patch(quota, parse_quota_patch("team", {"limits": {"api_quota": "7/hour"}}))
     assert format_budgets(quota.allowance.budgets) == {"api_quota": "7/1h,preempt,warn=50%"}
 
 
 @pytest.mark.parametrize("keys", [("limits", "budgets"), ("agent_limits",), ("nominal",)])
 def test_duplicate_or_unenforceable_caps_are_rejected(keys):
     with pytest.raises(InvalidRequest) as raised:
-        parse_quota_node("team", {key: {"api_quota": "10/day"} for key in keys}, path="")
+        parse_quota_node("team", {key: {"api_quota": "10/day"} for key in keys})
     assert raised.value.field == f"{keys[0]}.api_quota"
 
 
@@ -157,8 +159,9 @@ def test_caps_are_changed_and_removed_by_period(run, tmp_path):
 
 
 def test_replacing_the_budgets_keeps_a_cap():
-    quota = parse_quota_node("team", {"limits": {"api_quota": "7/day"}}, path="")
-    replace_settings(quota, {"budgets": {"gpu": "1h/day"}})
+    quota = parse_quota_node("team", {"limits": {"api_quota": "7/day"}})
+    apply_quota_patch(quota, parse_quota_patch("team", {"budgets": {}}))
+    apply_quota_patch(quota, parse_quota_patch("team", {"budgets": {"gpu": "1h/day"}}))
     assert format_budgets(quota.allowance.budgets) == {
         "api_quota": "7/day,preempt",
         "gpu": "1h/day",

@@ -262,6 +262,11 @@ def budget_key(budget: quotas_pb2.Budget) -> tuple[str, int, int]:
     return budget.kind, budget.period, budget.length_ms
 
 
+def find_budget(budgets: Iterable[Budget], like: Budget) -> Budget | None:
+    """Return the budget that has the same kind and period."""
+    return next((each for each in budgets if budget_key(each) == budget_key(like)), None)
+
+
 def _parse_period_ms(period: str, field: str) -> int:
     try:
         return to_period_ms(period, field=field)

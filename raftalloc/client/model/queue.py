@@ -111,7 +111,7 @@ def build_set_queue_request(
     lost_timeout: Duration | None = None,
 ) -> queue_pb2.SetQueueRequest:
     """Build a request that changes only the given settings, or raise `InvalidRequest`."""
-    request = queue_pb2.SetQueueRequest(
+    return queue_pb2.SetQueueRequest(
         order=_enum_value("order", order, Order),
         backfill=_enum_value("backfill", backfill, Backfill),
         preemption=_enum_value("preemption", preemption, Preemption),
@@ -122,18 +122,17 @@ def build_set_queue_request(
         past_weight=None if past_weight is None else parse_weight(past_weight, field="past_weight"),
         cpu_threshold=_check_threshold("cpu_threshold", cpu_threshold),
         memory_threshold=_check_threshold("memory_threshold", memory_threshold),
+        ageing_ms=parse_optional_duration(ageing, field="ageing"),
+        grace_ms=parse_optional_duration(grace, field="grace"),
+        lost_timeout_ms=parse_optional_duration(lost_timeout, field="lost_timeout"),
+        min_run_ms=parse_optional_duration(min_run, field="min_run"),
+        half_life_ms=parse_optional_duration(half_life, field="half_life"),
     )
-    if ageing is not None:
-        request.ageing_ms = to_duration_ms(ageing, field="ageing")
-    if grace is not None:
-        request.grace_ms = to_duration_ms(grace, field="grace")
-    if lost_timeout is not None:
-        request.lost_timeout_ms = to_duration_ms(lost_timeout, field="lost_timeout")
-    if min_run is not None:
-        request.min_run_ms = to_duration_ms(min_run, field="min_run")
-    if half_life is not None:
-        request.half_life_ms = to_duration_ms(half_life, field="half_life")
-    return request
+
+
+def parse_optional_duration(value: Duration | None, *, field: str) -> int | None:
+    """Convert to milliseconds. None leaves the protobuf field unset."""
+    return None if value is None else to_duration_ms(value, field=field)
 
 
 def _check_count(field: str, count: int | None) -> int | None:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
-from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
+from raftalloc.client.model.budgets import find_budget, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.model_lists import parse_models
-from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.queue import parse_optional_duration, parse_weight
 from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.model.resources.gpu_models import MODEL_PREFIX, covers
@@ -23,7 +23,6 @@ from raftalloc.values.keywords import fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind
 from raftalloc.values.quantities import parse_limits
 from raftalloc.values.text import quote, show
-from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -38,75 +37,62 @@ def parse_quota_node(
     name: str,
     section: Mapping[str, Any],
     *,
-    path: str = "",
     defaults: quotas_pb2.Allowance | None = None,
 ) -> quotas_pb2.QuotaNode:
     """Parse a complete quota. Omitted settings come from `defaults`, and the weight is kept.
 
-    Raises `InvalidRequest` for `<path>.<key>`.
+    Raises `InvalidRequest` for the key at fault.
     """
     quota = quotas_pb2.QuotaNode(name=name, allowance=defaults)
-    prefix = f"{path}." if path else ""
-    replace_settings(quota, section, prefix)
-    check_burst(quota.allowance, prefix)
+    fill_settings(quota, section)
+    check_burst(quota.allowance)
     return quota
 
 
-def replace_settings(
-    quota: quotas_pb2.QuotaNode, settings: Mapping[str, Any], prefix: str = ""
-) -> None:
-    """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
-    caps = parse_caps(settings.get("limits"), field=f"{prefix}limits")
-    old_caps = find_caps(quota)
-    if "limits" in settings:
-        for cap in old_caps:
-            quota.allowance.budgets.remove(cap)
+def fill_settings(quota: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) -> None:
+    """Set each given setting of a new quota, in place of its default, or raise `InvalidRequest`."""
+    caps = parse_caps(settings.get("limits"), field="limits")
     for key, value in settings.items():
-        field = f"{prefix}{key}"
         if key not in KEYS:
             remedy = f"{suggest(key, (*KEYS, *BASE_KINDS))}use one of {', '.join(KEYS)}"
             if is_custom_kind(key):
                 remedy += f"; to limit a custom resource kind, use max_{key}"
-            raise InvalidRequest(field, "is not a quota setting", remedy)
+            raise InvalidRequest(str(key), "is not a quota setting", remedy)
         if key == "parent":
-            quota.parent = _parse_name(field, value)
+            quota.parent = _parse_name(key, value)
         elif key == "weight":
             quota.weight = parse_weight(value)
         elif key == "limits":
             amounts = (
-                {kind: amount for kind, amount in by_kind(value, field).items() if kind not in caps}
+                {kind: amount for kind, amount in by_kind(value, key).items() if kind not in caps}
                 if caps
                 else value
             )
-            _replace(quota.limits, parse_limits(amounts, field=field))
+            quota.limits.update(parse_limits(amounts, field=key))
         else:
             spec = _BY_KEY[key]
             parse = _PARSERS[spec.type]
             if key == "workflow_budgets":
                 parse = partial(parse, per_workflow=True)
-            update = quotas_pb2.Allowance(**{spec.name: parse(value, field=field)})
+            update = quotas_pb2.Allowance(**{spec.name: parse(value, field=key)})
             quota.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
             quota.allowance.MergeFrom(update)
-    if "budgets" in settings and "limits" not in settings:
-        for cap in old_caps:
-            if _same_period(quota.allowance, cap) is None:
-                quota.allowance.budgets.append(cap)
     for kind, cap in caps.items():
         if is_sum_kind(kind):
             problem = "is a budget over this period, and a budget cannot name a sum"
             remedy = "divide it among the subtypes, or give a rate per minute"
-            raise InvalidRequest(f"{prefix}limits.{kind}", problem, remedy)
+            raise InvalidRequest(f"limits.{kind}", problem, remedy)
         quota.limits[kind] = implied_limit(cap)
         if _put_budget(quota.allowance, cap) and "budgets" in settings:
             problem = "has the same period as one of the budgets"
-            raise InvalidRequest(f"{prefix}limits.{kind}", problem, "remove one of them")
+            raise InvalidRequest(f"limits.{kind}", problem, "remove one of them")
 
 
-def check_burst(allowance: quotas_pb2.Allowance, prefix: str = "") -> None:
+def check_burst(allowance: quotas_pb2.Allowance) -> None:
     """Raise `InvalidRequest` for a burst without a period."""
     if allowance.burst and not allowance.burst_ms:
         raise InvalidRequest(
-            f"{prefix}burst_period",
+            "burst_period",
             "is required when a burst is set",
             "specify a duration such as 1h",
         )
@@ -148,25 +134,11 @@ def definition_from_usage(usage: quotas_pb2.QuotaUsage | None, name: str) -> quo
     )
 
 
-def _replace(table: Any, amounts: Mapping[str, int]) -> None:
-    table.clear()
-    table.update(amounts)
-
-
 def _put_budget(allowance: quotas_pb2.Allowance, new: quotas_pb2.Budget) -> bool:
     """Add a budget, or update the one for its kind and period and return True."""
-    old = _same_period(allowance, new)
+    old = find_budget(allowance.budgets, new)
     (old or allowance.budgets.add()).MergeFrom(new)
     return old is not None
-
-
-def _same_period(
-    allowance: quotas_pb2.Allowance, new: quotas_pb2.Budget
-) -> quotas_pb2.Budget | None:
-    for old in allowance.budgets:
-        if (old.kind, old.period, old.length_ms) == (new.kind, new.period, new.length_ms):
-            return old
-    return None
 
 
 def _parse_amounts(value: Any, *, field: str) -> dict[str, int]:
@@ -194,10 +166,6 @@ def _parse_count(value: Any, *, field: str) -> int | None:
     raise InvalidRequest(
         field, f"{quote(value)} is not a valid allocation count", "use a 64-bit integer, 0 or more"
     )
-
-
-def _parse_duration(value: Any, *, field: str) -> int | None:
-    return None if value is None else to_duration_ms(value, field=field)
 
 
 def _parse_multiplier(value: Any, *, field: str) -> int | None:
@@ -228,7 +196,7 @@ def _parse_enforcement(value: object, *, field: str) -> bool:
 _PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
     FieldType.AMOUNTS: _parse_amounts,
     FieldType.COUNT: _parse_count,
-    FieldType.DURATION: _parse_duration,
+    FieldType.DURATION: parse_optional_duration,
     FieldType.MULTIPLIER: _parse_multiplier,
     FieldType.PRIORITY: _parse_priority,
     FieldType.ENFORCEMENT: _parse_enforcement,

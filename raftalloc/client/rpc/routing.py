@@ -108,16 +108,6 @@ class Router:
         return tuple(dict.fromkeys((*self.addresses, *self._learned())))
 
     @property
-    def followers(self) -> tuple[str, ...]:
-        """Non-leader addresses with no recent failure; empty if the leader is unknown."""
-        others = (address for address in self.addresses if address != self.leader)
-        return (
-            tuple(endpoint for endpoint in others if not self._failed_recently(endpoint))
-            if self.leader
-            else ()
-        )
-
-    @property
     def patient_until(self) -> float:
         """The earliest time at which a renewal in flight has waited for too long, or infinity."""
         return min(self._patience_ends.values(), default=math.inf)

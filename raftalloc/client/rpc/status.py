@@ -62,7 +62,6 @@ class OtherCluster(Unavailable):
 
 
 LEADER: Final = "raftalloc-leader"
-INDEX: Final = "raftalloc-index"
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 RETRY_AFTER: Final = "raftalloc-retry-after-ms"

@@ -8,7 +8,7 @@ from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1.quotas_pb2 import Budget, QuotaNode, QuotaPatch
 from raftalloc.client.model.budgets import parse_budget, parse_caps, parse_period
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quotas import api_name, parse_quota_node, replace_settings
+from raftalloc.client.model.quotas import api_name, fill_settings, parse_quota_node
 from raftalloc.client.model.removals import is_none, removed_period
 from raftalloc.core.model.quotas.periods import rate_period_ms
 from raftalloc.values.kinds import by_kind, parse_budget_kind
@@ -59,7 +59,7 @@ def check_limit_edits(table: Any, *, field: str) -> None:
 def _add_whole_settings(patch: QuotaPatch, settings: Mapping[str, Any]) -> None:
     """Reset each setting before its new value, because a message cannot carry a value of 0 or false."""
     values = QuotaNode()
-    replace_settings(values, settings)
+    fill_settings(values, settings)
     patch.parent = values.parent
     patch.allowance.MergeFrom(values.allowance)
     if values.HasField("weight"):

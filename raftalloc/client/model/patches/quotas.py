@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1.quotas_pb2 import Allowance, Budget, QuotaNode, QuotaPatch
-from raftalloc.client.model.budgets import budget_key, find_caps, implied_limit
+from raftalloc.client.model.budgets import budget_key, find_budget, find_caps, implied_limit
 from raftalloc.client.model.quotas import check_burst
 from raftalloc.core.model.quantities import base_kind
 from raftalloc.core.model.quotas.periods import rate_period_ms
@@ -143,7 +143,7 @@ def _edit_limits(quota: QuotaNode, patch: QuotaPatch) -> None:
 
 
 def _has_cap(quota: QuotaNode, period: Budget) -> bool:
-    return budget_key(period) in map(budget_key, find_caps(quota))
+    return find_budget(find_caps(quota), period) is not None
 
 
 def _remove_budgets(quota: QuotaNode, setting: str, removal: Removal) -> None:
@@ -166,7 +166,7 @@ def _discard(stored: Any, items: Sequence[object]) -> None:
 
 def _put_budget(budgets: Any, new: Budget) -> None:
     """Add a budget, or change that of its period. The action and warnings stay unless given."""
-    old = next((each for each in budgets if budget_key(each) == budget_key(new)), None)
+    old = find_budget(budgets, new)
     if old is None:
         budgets.append(new)
         return
