@@ -1745,6 +1745,7 @@ class ListRequest(_message.Message):
     UNDER_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     GPU_IDLE_MS_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
     agent_id: _builtins.str
     agent_type: _builtins.str
     workflow_id: _builtins.str
@@ -1771,6 +1772,8 @@ class ListRequest(_message.Message):
     """If set, the agent or workflow ID must contain this text. Case is ignored."""
     gpu_idle_ms: _builtins.int
     """If set, lists only the allocations whose `gpu_idle_ms` is at least this. Not for past states."""
+    principal: _builtins.str
+    """If set, lists only the work that this principal requested."""
     def __init__(
         self,
         *,
@@ -1788,10 +1791,11 @@ class ListRequest(_message.Message):
         under: _builtins.str = ...,
         search: _builtins.str = ...,
         gpu_idle_ms: _builtins.int = ...,
+        principal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "gpu_idle_ms", b"gpu_idle_ms", "in_columns", b"in_columns", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "request_id", b"request_id", "search", b"search", "state", b"state", "under", b"under", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "gpu_idle_ms", b"gpu_idle_ms", "in_columns", b"in_columns", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "principal", b"principal", "request_id", b"request_id", "search", b"search", "state", b"state", "under", b"under", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

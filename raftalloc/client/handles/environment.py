@@ -7,9 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.nesting import JOBS_VARIABLE
 from raftalloc.client.handles.variables import ATTRIBUTE, amount_variables, variable_name
+from raftalloc.values.quantities import to_whole_units
 
 if TYPE_CHECKING:
-    from raftalloc.client.handles.allocation import Allocation
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.api.gpu_cards import GpuCard
+    from raftalloc.api.v1.types_pb2 import Allocation
 
 AGENT_ID: Final = "RAFTALLOC_AGENT_ID"
 AGENT_TYPE: Final = "RAFTALLOC_AGENT_TYPE"
@@ -26,50 +30,49 @@ _THREAD_COUNTS: Final = (
 )  # fmt: skip
 
 
-def inherited(name: str) -> str:
+def inherited(name: str, caller: Mapping[str, str] = os.environ) -> str:
     """Return a variable of the enclosing job, or "" outside a job."""
-    return os.environ.get(name, "") if os.environ.get(JOBS_VARIABLE) else ""
+    return caller.get(name, "") if caller.get(JOBS_VARIABLE) else ""
 
 
 def build_environment(
-    allocation: Allocation, devices: str, suppliers: dict[str, str]
+    allocation: Allocation, cards: Sequence[GpuCard], suppliers: dict[str, str]
 ) -> dict[str, str]:
     """Return the command's environment. It keeps the kinds that only an enclosing job holds."""
-    kinds = allocation.allocated_resources
-    replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in kinds)
+    replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in allocation.resources)
     kept = {name: value for name, value in os.environ.items() if not name.startswith(replaced)}
-    return kept | job_variables(allocation, devices, suppliers)
+    return kept | job_variables(allocation, cards, suppliers, os.environ)
 
 
 def job_variables(
-    allocation: Allocation, devices: str, suppliers: dict[str, str]
+    allocation: Allocation,
+    cards: Sequence[GpuCard],
+    suppliers: dict[str, str],
+    caller: Mapping[str, str],
 ) -> dict[str, str]:
-    """Return the variables that a grant adds to this process's environment."""
-    amounts = allocation.allocated_resources
+    """Return the variables that a grant adds to its caller's environment."""
     own = f"{allocation.id}:{allocation.fencing_token}"
     environment = amount_variables(allocation) | suppliers
     environment |= {
-        DEVICES: devices or inherited(DEVICES),
-        GPU_INDICES: ",".join(card.index for card in allocation.gpus) or inherited(GPU_INDICES),
+        DEVICES: ",".join(card.cuda_name for card in cards) or inherited(DEVICES, caller),
+        GPU_INDICES: ",".join(card.index for card in cards) or inherited(GPU_INDICES, caller),
         AGENT_ID: allocation.agent_id,
         AGENT_TYPE: allocation.agent_type,
         WORKFLOW_ID: allocation.workflow_id,
-        _NODE_ID: allocation.node_id or inherited(_NODE_ID),
-        JOBS_VARIABLE: f"{inherited(JOBS_VARIABLE)},{own}".lstrip(","),
+        _NODE_ID: allocation.node_id or inherited(_NODE_ID, caller),
+        JOBS_VARIABLE: f"{inherited(JOBS_VARIABLE, caller)},{own}".lstrip(","),
     }
-    if "cpu" in amounts:
-        environment |= _thread_counts(str(max(1, int(amounts["cpu"]))))
+    if "cpu" in allocation.resources:
+        cores = int(to_whole_units("cpu", allocation.resources["cpu"]))
+        environment |= _thread_counts(str(max(1, cores)), caller)
     return environment
 
 
-def _thread_counts(count: str) -> dict[str, str]:
+def _thread_counts(count: str, caller: Mapping[str, str]) -> dict[str, str]:
     """Default the variables that are unset, or that only an enclosing job has set."""
-    unset = [
-        name
-        for name in _THREAD_COUNTS
-        if os.environ.get(name, "") in ("", inherited(_DEFAULT_THREADS))
-    ]
+    defaults = ("", inherited(_DEFAULT_THREADS, caller))
+    unset = [name for name in _THREAD_COUNTS if caller.get(name, "") in defaults]
     # Most libraries prefer their own variable, which must not override the user's OpenMP setting.
-    chosen = "" if _OPENMP_THREADS in unset else os.environ[_OPENMP_THREADS].partition(",")[0]
+    chosen = "" if _OPENMP_THREADS in unset else caller[_OPENMP_THREADS].partition(",")[0]
     default = chosen if chosen.isdecimal() and int(chosen) else count
     return {_DEFAULT_THREADS: count, **dict.fromkeys(unset, default)}

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.errors import Forbidden, Rejected
+from raftalloc.values.quantities import vector_to_whole_units
 
 if TYPE_CHECKING:
+    from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.client.client import Client
-    from raftalloc.client.handles.allocation import Allocation
 
 GRANTED: Final = "RAFTALLOC_GRANTED_"
 SUPPLIER: Final = "RAFTALLOC_SUPPLIER_"
@@ -24,7 +25,7 @@ def variable_name(prefix: str, name: str) -> str:
 
 def amount_variables(allocation: Allocation) -> dict[str, str]:
     """Return the allocation's identity and amounts."""
-    amounts = allocation.allocated_resources
+    amounts = vector_to_whole_units(allocation.resources)
     variables = {
         "RAFTALLOC_ALLOCATION_ID": str(allocation.id),
         "RAFTALLOC_FENCING_TOKEN": str(allocation.fencing_token),

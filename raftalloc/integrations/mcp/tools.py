@@ -298,8 +298,8 @@ class Tools:
         return result
 
     async def _variables(self, ticket: _Ticket, allocation: Allocation) -> dict[str, str]:
-        suppliers = await supplier_variables(ticket.client, allocation)
-        return job_variables(allocation, allocation.cuda_visible_devices, suppliers)
+        suppliers = await supplier_variables(ticket.client, allocation._message)
+        return job_variables(allocation._message, allocation.gpus, suppliers, os.environ)
 
     async def _look_up(self, ticket: _Ticket) -> types_pb2.Allocation | None:
         # A request that lapsed has been submitted again, with a new ID.

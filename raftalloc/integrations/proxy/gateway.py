@@ -87,7 +87,7 @@ class Gateway:
 
     async def forward(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Serve one call. Raises `RaftallocError`, also after the response has started."""
-        if request.raw_path == BALANCE_PATH and request.method == "GET":
+        if request.raw_path == BALANCE_PATH and request.method in ("GET", "HEAD"):
             async with self._own_call(request, call) as account:
                 balance = await account.balance(request.headers)
             return web.json_response(balance, headers={"cache-control": "no-store"})

@@ -73,7 +73,8 @@ class HttpServer(Listener):
 
 def _has_token(request: web.Request, token: bytes) -> bool:
     header = request.headers.get("Authorization", "").encode(errors="replace")
-    return hmac.compare_digest(header, b"Bearer " + token)
+    scheme, _, secret = header.partition(b" ")
+    return scheme.lower() == b"bearer" and hmac.compare_digest(secret.strip(), token)
 
 
 async def _metrics_response(body: bytes | Awaitable[bytes]) -> web.Response:

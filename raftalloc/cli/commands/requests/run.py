@@ -277,8 +277,11 @@ class _Runner:
                 raise InvalidRequest("notice", problem, "use less, or give a longer --duration")
         self._handle_signals(_OTHER_SIGNALS)
         restore_locale()
-        environment = build_environment(allocation, grant.devices, grant.suppliers)
-        if grant.devices:
+        environment = build_environment(allocation._message, allocation.gpus, grant.suppliers)
+        if (
+            grant.devices
+        ):  # Only this machine can name the cards of a node that was registered by hand.
+            environment[DEVICES] = grant.devices
             environment[GPU_INDICES] = grant.card_numbers
             _warn_of_mixed_models(allocation.gpus)
         try:
@@ -344,7 +347,9 @@ class _Runner:
                     partial(cuda_visible_devices, cards, unnamed_count)
                 )
                 numbers = await in_daemon_thread(partial(card_numbers, cards, devices))
-        suppliers = await deadline.read(lambda: supplier_variables(session.client, allocation))
+        suppliers = await deadline.read(
+            lambda: supplier_variables(session.client, allocation._message)
+        )
         return _Grant(allocation, supervisor, devices, numbers, suppliers)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:

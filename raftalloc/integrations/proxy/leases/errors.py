@@ -7,6 +7,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.end_reasons import describe_end
+from raftalloc.client.handles.holders import with_holders
+from raftalloc.client.model.results import Refusal
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -22,6 +24,7 @@ from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.leases.requests import ARGUMENTS, UnknownField
 
 if TYPE_CHECKING:
+    from raftalloc.api.v1.allocator_pb2 import AllocateResponse
     from raftalloc.api.v1.types_pb2 import Allocation
 
 KEY_HEADER: Final = "Idempotency-Key"
@@ -46,6 +49,10 @@ _FIELD_NAMES: Final = {argument: name for name, argument in ARGUMENTS.items()} |
 _ARGUMENT: Final = re.compile(rf"\b({'|'.join(map(re.escape, _FIELD_NAMES))})(?:_ms)?\b")
 
 
+class StoredRefusal(Rejected):
+    """The refusal of an earlier request with the same key."""
+
+
 def ended_error(ended: Allocation, *, has_key: bool) -> ProxyError:
     """Build the 410, whose code is the reason for the end."""
     error = ProxyError(410, ended.end_reason, f"{ended.id} has ended: {describe_end(ended)}")
@@ -53,6 +60,18 @@ def ended_error(ended: Allocation, *, has_key: bool) -> ProxyError:
     if has_key:
         error.remedy = f"use a new {KEY_HEADER}, because this one belongs to an earlier request"
     return error
+
+
+def refusal_error(response: AllocateResponse, *, has_key: bool) -> Rejected:
+    """Build the error of a refused request. A key keeps its refusal, so no retry with it can succeed."""
+    refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
+    remedies = [refusal.remedy]
+    is_stored = has_key and not refusal.field.startswith("idempotency")
+    if is_stored and (response.replayed or refusal.code in _STATUS_BY_CODE):
+        remedies.append(f"then use a new {KEY_HEADER}, because this one repeats the refusal")
+    error_type = StoredRefusal if response.replayed else Rejected
+    remedy = "; ".join(filter(None, remedies))
+    return error_type(refusal.code, refusal.message, refusal.field, remedy)
 
 
 def to_response(error: RaftallocError) -> ErrorResponse:
@@ -80,7 +99,8 @@ def _find_status(error: RaftallocError) -> int:
     if isinstance(error, ProxyError):
         return error.status
     if isinstance(error, Rejected) and error.code in _STATUS_BY_CODE:
-        return _STATUS_BY_CODE[error.code]
+        status = _STATUS_BY_CODE[error.code]
+        return 409 if status == 429 and isinstance(error, StoredRefusal) else status
     return next((code for kind, code in _STATUS_BY_TYPE.items() if isinstance(error, kind)), 503)
 
 

@@ -5,30 +5,44 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, notices_pb2
-from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.api.v1.types_pb2 import Allocation, Rejection
 from raftalloc.client.handles.cleanup import build_renew_request
-from raftalloc.client.handles.holders import with_holders
 from raftalloc.client.handles.pending import GONE_CODES, withdraw
 from raftalloc.client.handles.replacements import release_with_replacements
-from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Rejected
+from raftalloc.integrations.proxy.leases.errors import refusal_error
 from raftalloc.integrations.proxy.leases.timing import renewal_interval_ms
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 
-async def acquire(client: Client, request: allocator_pb2.AllocateRequest) -> Allocation:
-    """Return the grant or the pending request, which has ended only if its key is an old one."""
+async def acquire(
+    client: Client, request: allocator_pb2.AllocateRequest
+) -> tuple[Allocation, Rejection]:
+    """Return the grant, or the pending request and its cause. Only that of an old key has ended."""
     response = await client.allocator.allocate(request)
     if response.HasField("rejected"):
-        refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
-        raise Rejected(refusal.code, refusal.message, refusal.field, refusal.remedy)
+        raise refusal_error(response, has_key=bool(request.idempotency.key))
     granted = response.granted.allocations
     if granted and not response.replayed:
-        return granted[0]
+        return granted[0], response.queued.why
     # A replay shows the past, and may come late in its lease.
-    return await renew(client, granted[0].id if granted else response.queued.request_id)
+    found = await renew(client, granted[0].id if granted else response.queued.request_id)
+    return found, response.queued.why
+
+
+async def explain_wait(client: Client, pending: Allocation) -> Rejection:
+    """Return the present cause of a wait. This is too costly for every poll."""
+    question = allocator_pb2.ExplainRequest(
+        request_id=pending.id, without_estimate=True, without_changes=True
+    )
+    answer = await client.allocator.explain(question)
+    return Rejection(
+        code=answer.blockers[0].code if answer.blockers else "",
+        message="; ".join(blocker.message for blocker in answer.blockers),
+        holders=answer.holders,
+    )
 
 
 async def renew(client: Client, allocation_id: int, *, polls: bool = False) -> Allocation:

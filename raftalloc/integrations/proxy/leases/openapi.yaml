@@ -20,8 +20,15 @@ paths:
         required: true
         content: {application/json: {schema: {$ref: "#/components/schemas/Request"}}}
       responses:
-        "201": {$ref: "#/components/responses/Grant"}
-        "202": {$ref: "#/components/responses/Waiting"}
+        "201":
+          description: The caller holds the resources.
+          headers: &location
+            Location: {description: The path of the allocation., required: true, schema: {type: string}}
+          content: {application/json: {schema: {$ref: "#/components/schemas/Grant"}}}
+        "202":
+          description: The request is in the queue. Renew it at once.
+          headers: *location
+          content: {application/json: {schema: {$ref: "#/components/schemas/Waiting"}}}
         "409": {$ref: "#/components/responses/Refused"}
         "410": {$ref: "#/components/responses/Ended"}
         <<: &errors
@@ -32,6 +39,14 @@ paths:
           "413": {$ref: "#/components/responses/Invalid"}
           "429": {$ref: "#/components/responses/Retryable"}
           "503": {$ref: "#/components/responses/Retryable"}
+    get:
+      operationId: list
+      summary: List the allocations and pending requests of the caller's principal, without renewing them.
+      responses:
+        "200":
+          description: All of them, in the order of their IDs.
+          content: {application/json: {schema: {$ref: "#/components/schemas/Listing"}}}
+        <<: *errors
   /-/allocations/{id}:
     parameters: &id
       - {name: id, in: path, required: true, schema: {$ref: "#/components/schemas/Id"}}
@@ -96,7 +111,11 @@ components:
     Unknown: {description: The caller can see no such ID., content: *error}
     Refused: {description: The cluster refused the call., content: *error}
     Ended: {description: The allocation or the wait has ended. The code is the reason., content: *error}
-    Retryable: {description: Repeat the call after a pause., content: *error}
+    Retryable:
+      description: Repeat the call after a pause.
+      headers:
+        Retry-After: {description: The pause in seconds., schema: {type: integer, minimum: 1}}
+      content: *error
   schemas:
     Id: {type: integer, format: int64, minimum: 1}
     Duration:
@@ -126,6 +145,13 @@ components:
           description: Selectors such as "zone=eu", or required values by attribute.
           type: [string, array, object, "null"]
           items: {type: string}
+          additionalProperties:
+            type: [string, array]
+            items: {type: string}
+        host:
+          description: The machine from which node resources must come. It does not affect providers.
+          type: [string, "null"]
+        non_preemptible: {type: [boolean, "null"], description: It needs the permission non-preemptible.}
         pool: {type: [string, "null"], description: A token that is bound to a pool must name it.}
         gpu_models: {type: [array, "null"], items: {type: string}}
         reservation: {type: [string, integer, "null"], description: An ID or a name.}
@@ -139,17 +165,21 @@ components:
           agent: {type: string}
           quota: {type: string}
           resources: {type: object, additionalProperties: {type: number}}
-          renew_in: {type: number, minimum: 0, description: The time until the next renewal is due.}
+        renew_in: &renew_in {type: number, minimum: 0, description: The time until the next renewal is due.}
         state: {type: string, enum: [waiting]}
         position: {type: integer, description: The place in the queue. 1 is next.}
+        reason: {type: string, description: The code of the cause of the wait. Renewals omit it.}
+        message: {type: string, description: "The cause, with the holders. Renewals omit it."}
     Grant:
       type: object
       additionalProperties: false
       required:
-        [id, state, agent, quota, resources, fencing_token, node, cards, suppliers, renew_in, expires_in, ends_in]
+        [id, state, agent, quota, resources, fencing_token, node, cards, suppliers, environment,
+         renew_in, expires_in, ends_in]
       properties:
         <<: *common
         state: {type: string, enum: [granted, ending]}
+        renew_in: *renew_in
         fencing_token: {type: integer, format: int64, description: It increases with every grant.}
         node: {type: [string, "null"]}
         cards:
@@ -160,6 +190,10 @@ components:
             properties: {index: {type: string}, uuid: {type: [string, "null"]}, model: {type: string}}
         suppliers:
           description: The node or provider of each kind.
+          type: object
+          additionalProperties: {type: string}
+        environment:
+          description: The variables that `raftalloc run` would give the job.
           type: object
           additionalProperties: {type: string}
         expires_in:
@@ -173,6 +207,20 @@ components:
           type: string
           enum: [PREEMPTED, TERMINATED, DRAINED, MIGRATED, DURATION_ENDED]
         message: {type: string, description: "The reason, with any explanation by an operator."}
+    Listing:
+      type: object
+      required: [allocations]
+      properties:
+        allocations:
+          type: array
+          items:
+            type: object
+            additionalProperties: false
+            required: [id, state, agent, quota, workflow, resources]
+            properties:
+              <<: *common
+              state: {type: string, enum: [waiting, granted]}
+              workflow: {type: [string, "null"]}
     Status:
       type: object
       required: [principal, quotas, capacity]

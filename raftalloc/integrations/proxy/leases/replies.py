@@ -4,41 +4,43 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.api.gpu_cards import list_cards
-from raftalloc.api.v1 import fleet_pb2, quotas_pb2, usage_pb2
+from raftalloc.api.gpu_cards import GpuCard, list_cards
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, usage_pb2
 from raftalloc.client.handles.end_reasons import describe_termination
+from raftalloc.client.handles.environment import job_variables
+from raftalloc.client.handles.holders import describe_reason
+from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.errors import Rejected
 from raftalloc.integrations.proxy.leases.timing import find_end, renewal_delay_ms
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.api.v1.types_pb2 import Allocation, Rejection
     from raftalloc.client.client import Client
     from raftalloc.integrations.llm.payload import JsonObject
 
 
-async def describe_allocation(
-    client: Client, allocation: Allocation, *, is_renewed: bool
-) -> JsonObject:
-    """Describe a pending or live allocation. `is_renewed` says that its lease has just begun."""
-    reply: JsonObject = {
-        "id": allocation.id,
-        "state": "waiting",
-        "agent": allocation.agent_id,
-        "quota": allocation.agent_type,
-        "resources": vector_to_whole_units(allocation.resources),
-    }
-    if allocation.state == allocation.STATE_WAITING:
-        return reply | {"position": allocation.position, "renew_in": 0}
-    cards = await _describe_cards(client, allocation)
+def describe_waiter(pending: Allocation, cause: Rejection | None) -> JsonObject:
+    reply = _summarize(pending) | {"position": pending.position, "renew_in": 0}
+    if cause is not None and cause.code:
+        reply |= {"reason": cause.code, "message": describe_reason(cause)}
+    return reply
+
+
+async def describe_grant(client: Client, allocation: Allocation, *, is_renewed: bool) -> JsonObject:
+    """Describe a live allocation. `is_renewed` says that its lease has just begun."""
+    cards = await _find_cards(client, allocation)
+    suppliers = await supplier_variables(client, allocation)
     now_ms = await _read_clock_ms(client, allocation, is_renewed=is_renewed)
     end = find_end(allocation)
-    reply |= {
-        "state": "granted",
+    reply = _summarize(allocation) | {
         "fencing_token": allocation.fencing_token,
         "node": allocation.node_id or None,
-        "cards": cards,
+        "cards": [
+            {"index": each.index, "uuid": each.uuid or None, "model": each.model} for each in cards
+        ],
         "suppliers": dict(allocation.suppliers),
+        "environment": job_variables(allocation, cards, suppliers, caller={}),
         "renew_in": renewal_delay_ms(allocation, end, now_ms) / 1000,
         "expires_in": _seconds_until(allocation.expires_ms, now_ms),
         "ends_in": end and _seconds_until(end.at_ms, now_ms),
@@ -47,6 +49,13 @@ async def describe_allocation(
         message = end.reason + describe_termination(allocation)
         reply |= {"state": "ending", "reason": end.reason, "message": message}
     return reply
+
+
+async def describe_own(client: Client, principal: str) -> JsonObject:
+    """List all allocations and pending requests of a principal."""
+    found = client.allocator.list_all(allocator_pb2.ListRequest(principal=principal))
+    listed = [_summarize(each) | {"workflow": each.workflow_id or None} async for each in found]
+    return {"allocations": listed}
 
 
 async def describe_status(client: Client, principal: str) -> JsonObject:
@@ -74,6 +83,16 @@ async def describe_status(client: Client, principal: str) -> JsonObject:
     }
 
 
+def _summarize(allocation: Allocation) -> JsonObject:
+    return {
+        "id": allocation.id,
+        "state": "waiting" if allocation.state == allocation.STATE_WAITING else "granted",
+        "agent": allocation.agent_id,
+        "quota": allocation.agent_type,
+        "resources": vector_to_whole_units(allocation.resources),
+    }
+
+
 def _describe_use(use: quotas_pb2.QuotaUsage.Kind) -> JsonObject:
     limit = use.limit_now if use.HasField("limit_now") else use.limit
     return {
@@ -83,7 +102,7 @@ def _describe_use(use: quotas_pb2.QuotaUsage.Kind) -> JsonObject:
     }
 
 
-async def _describe_cards(client: Client, allocation: Allocation) -> list[JsonObject]:
+async def _find_cards(client: Client, allocation: Allocation) -> list[GpuCard]:
     if not allocation.devices:
         return []
     request = fleet_pb2.ListNodesRequest(node_id=allocation.node_id)
@@ -94,7 +113,7 @@ async def _describe_cards(client: Client, allocation: Allocation) -> list[JsonOb
             raise
         return []  # The node has moved to a pool that the caller cannot see, but the lease goes on.
     return [
-        {"index": card.index, "uuid": card.uuid or None, "model": card.model}
+        card
         for node in listed.nodes
         for number, card in enumerate(list_cards(node))
         if number in allocation.devices

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.core.model.default_agents import HTTP_SUFFIX
@@ -32,8 +33,10 @@ ARGUMENTS: Final = {
     "gpu_models": "gpu_models",
     "reservation": "reservation",
     "pool": "terms.pool",
+    "host": "local.hostname",
+    "non_preemptible": "non_preemptible",
 }
-"""The argument of `ResourceRequest` for each field of the body."""
+"""The argument of `ResourceRequest`, or the field of the message, for each field of the body."""
 _EXAMPLE: Final = 'send a body such as {"resources": {"cpu": 1}}'
 
 
@@ -55,9 +58,13 @@ def parse_request(content: bytes, key: str, account: Account) -> AllocateRequest
         arguments["reservation_id"] = int(arguments.pop("reservation"))
     # A caller keeps one ID, so it could neither use a replacement nor release it.
     terms = Terms(pool=arguments.pop("terms.pool", ""), non_migratable=True)
+    host = arguments.pop("local.hostname", None)
     request = ResourceRequest(**arguments, terms=terms, idempotency_key=key).to_message()
     if not request.lease_ttl_ms:
         raise InvalidRequest("lease", "cannot be 0", f"omit it for a lease of {LEASE}")
+    if host is not None:
+        request.local.hostname = check_name(host, field="host")
+        request.local.required = True
     request.renews_wait = request.wait_ms > 0
     return request
 

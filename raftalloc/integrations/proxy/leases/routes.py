@@ -16,13 +16,18 @@ from raftalloc.errors import Forbidden, InvalidRequest, OutcomeUnknown
 from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.leases import lifecycle
 from raftalloc.integrations.proxy.leases.errors import KEY_HEADER, ended_error
-from raftalloc.integrations.proxy.leases.replies import describe_allocation, describe_status
+from raftalloc.integrations.proxy.leases.replies import (
+    describe_grant,
+    describe_own,
+    describe_status,
+    describe_waiter,
+)
 from raftalloc.integrations.proxy.leases.requests import parse_request
 from raftalloc.values.numbers import is_id
 from raftalloc.values.text import quote, show
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.api.v1.types_pb2 import Allocation, Rejection
     from raftalloc.integrations.llm.payload import JsonObject
     from raftalloc.integrations.proxy.accounts import Account
 
@@ -34,7 +39,7 @@ RENEWAL: Final = "/-/allocations/{id}/renew"
 STATUS: Final = "/-/status"
 DESCRIPTION: Final = "/-/openapi.json"
 METHODS: Final = {
-    ALLOCATIONS: ("POST",),
+    ALLOCATIONS: ("GET", "POST"),
     ALLOCATION: ("GET", "DELETE"),
     RENEWAL: ("POST",),
     STATUS: ("GET",),
@@ -50,6 +55,10 @@ class Operation(NamedTuple):
     path: str
     id_text: str
 
+    @property
+    def is_acquire(self) -> bool:
+        return (self.method, self.path) == ("POST", ALLOCATIONS)
+
 
 def find_operation(request: web.BaseRequest) -> Operation:
     """Raise `ProxyError` for an unknown path or method."""
@@ -58,10 +67,11 @@ def find_operation(request: web.BaseRequest) -> Operation:
     path = _ID_IN_PATH.sub("{id}", raw_path)
     if path not in METHODS:
         raise ProxyError(404, "UNKNOWN_PATH", f"use one of: {', '.join(METHODS)}")
-    if request.method not in METHODS[path]:
-        allowed = ", ".join(METHODS[path])
+    method = "GET" if request.method == "HEAD" else request.method  # aiohttp omits the body.
+    if method not in METHODS[path]:
+        allowed = ", ".join(METHODS[path]).replace("GET", "GET, HEAD")
         raise ProxyError(405, "METHOD_NOT_ALLOWED", f"use {allowed}", headers={"allow": allowed})
-    return Operation(request.method, path, match[0] if match else "")
+    return Operation(method, path, match[0] if match else "")
 
 
 async def respond(
@@ -73,8 +83,10 @@ async def respond(
         raise Forbidden(f"principal {account.principal} also needs the permission view")
     try:
         async with asyncio.timeout(REPLY_SECONDS_MAX):
-            if operation.path == ALLOCATIONS:
+            if operation.is_acquire:
                 return await _acquire(content, request.headers.get(KEY_HEADER, ""), account)
+            if operation.path == ALLOCATIONS:
+                return _reply(await describe_own(account.client, account.principal))
             if operation.path == STATUS:
                 return _reply(await describe_status(account.client, account.principal))
             return await _act_on_id(operation, account)
@@ -95,10 +107,12 @@ def _load_description() -> JsonObject:
 
 
 async def _acquire(content: bytes, key: str, account: Account) -> web.Response:
-    allocation = await lifecycle.acquire(account.client, parse_request(content, key, account))
+    allocation, cause = await lifecycle.acquire(
+        account.client, parse_request(content, key, account)
+    )
     if allocation.state == allocation.STATE_ENDED:
         raise ended_error(allocation, has_key=bool(key))
-    response = await _show(account, allocation, 201, is_renewed=True)
+    response = await _show(account, allocation, cause, 201, is_renewed=True)
     response.headers["location"] = ALLOCATION.format(id=allocation.id)
     return response
 
@@ -110,20 +124,29 @@ async def _act_on_id(operation: Operation, account: Account) -> web.Response:
     if operation.method == "DELETE":
         await lifecycle.release(account.client, int(text))
         return web.Response(status=204)
+    cause = None
     if operation.path == RENEWAL:
         allocation = await lifecycle.renew(account.client, int(text), polls=True)
     else:
         allocation = await lifecycle.read(account.client, int(text))
+        if allocation.state == allocation.STATE_WAITING:
+            cause = await lifecycle.explain_wait(account.client, allocation)
     if allocation.state == allocation.STATE_ENDED:
         raise ended_error(allocation, has_key=False)
-    return await _show(account, allocation, 200, is_renewed=operation.path == RENEWAL)
+    return await _show(account, allocation, cause, 200, is_renewed=operation.path == RENEWAL)
 
 
 async def _show(
-    account: Account, allocation: Allocation, status: int, *, is_renewed: bool
+    account: Account,
+    allocation: Allocation,
+    cause: Rejection | None,
+    status: int,
+    *,
+    is_renewed: bool,
 ) -> web.Response:
-    body = await describe_allocation(account.client, allocation, is_renewed=is_renewed)
-    return _reply(body, 202 if allocation.state == allocation.STATE_WAITING else status)
+    if allocation.state == allocation.STATE_WAITING:
+        return _reply(describe_waiter(allocation, cause), 202)
+    return _reply(await describe_grant(account.client, allocation, is_renewed=is_renewed), status)
 
 
 def _reply(body: JsonObject, status: int = 200) -> web.Response:
@@ -136,7 +159,7 @@ def _check_nothing_is_ignored(
     remedy = f"put all settings in the body of POST {ALLOCATIONS}"
     if name := next(iter(request.query), None):
         raise InvalidRequest(show(name), "is not a known parameter", remedy)
-    if operation.path != ALLOCATIONS:
+    if not operation.is_acquire:
         if content.strip() not in (b"", b"{}"):
             raise InvalidRequest("body", "is not used by this call", remedy)
         return
