@@ -160,3 +160,23 @@ def test_client_that_never_reads_is_disconnected(run, free_ports, monkeypatch):
                 caller.close()
 
     run(scenario(), timeout=10)
+
+
+@pytest.mark.parametrize(
+    ("header", "status"),
+    [("Bearer secret", 200), ("bearer secret", 200), ("Bearer SECRET", 401), ("Basic secret", 401)],
+)
+def test_only_the_scheme_of_a_token_ignores_case(run, tmp_path, free_ports, header, status):
+    (tmp_path / "token").write_text("secret\n")
+    (port,) = free_ports(1)
+
+    async def scenario():
+        server = HttpServer(metrics=bytes, health=str, ready=str, token_file=tmp_path / "token")
+        await server.start("127.0.0.1", port)
+        request = f"GET /metrics HTTP/1.0\r\nAuthorization: {header}\r\n\r\n"
+        try:
+            return await send(port, request.encode())
+        finally:
+            await server.close()
+
+    assert run(scenario())[0] == status

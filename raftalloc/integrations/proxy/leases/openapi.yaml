@@ -146,8 +146,8 @@ components:
           type: [string, array, object, "null"]
           items: {type: string}
           additionalProperties:
-            type: [string, array]
-            items: {type: string}
+            type: [string, number, boolean, array]
+            items: {type: [string, number, boolean]}
         host:
           description: The machine from which node resources must come. It does not affect providers.
           type: [string, "null"]

@@ -28,6 +28,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
         ({"gpu_models": "A100"}, "gpu_models"),
         ({"constraints": ["zone in"]}, "constraints[0]"),
         ({"reservation": 1.5}, "reservation"),
+        ({"host": ""}, "host"),
+        ({"host": 7}, "host"),
+        ({"non_preemptible": "yes"}, "non_preemptible"),
         ({"resources": None}, "resources"),
         ({"resources": {"cpu": float("nan")}}, "resources.cpu"),
     ],
@@ -48,6 +51,8 @@ def test_an_invalid_field_is_named(tenant_of_module, fields, named):
         pytest.param("POST", "/-/allocations", " " * 70_000, 413, id="large"),
         ("POST", "/-/allocations?wait=1m", '{"resources": {"cpu": 1}}', 400),
         ("POST", "/-/allocations/1/renew", '{"lease": "1h"}', 400),
+        ("GET", "/-/allocations?agent=a", None, 400),
+        ("GET", "/-/allocations", '{"agent": "a"}', 400),
         ("POST", "/-/allocations/null/renew", None, 400),
         ("DELETE", "/-/allocations/0", None, 400),
         ("GET", f"/-/allocations/{2**63}", None, 400),
@@ -94,6 +99,7 @@ def test_the_description_has_every_call_and_field():
 def test_schemathesis_finds_no_failure_and_no_undescribed_reply(tenant, tmp_path):
     tenant.acquire()
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
+    checks += ",response_headers_conformance"
     options = ["--seed=1", "--max-examples=20", "--phases=examples,fuzzing", f"--checks={checks}"]
     command = [sys.executable, "-m", "schemathesis.cli", "run", f"{tenant.url}/-/openapi.json"]
     header = f"--header=Authorization: Bearer {tenant.token}"
@@ -101,4 +107,4 @@ def test_schemathesis_finds_no_failure_and_no_undescribed_reply(tenant, tmp_path
         [*command, *options, header], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Tested: 5" in done.stdout
+    assert "Tested: 6" in done.stdout

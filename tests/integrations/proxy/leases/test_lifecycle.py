@@ -20,6 +20,7 @@ def test_a_grant_is_renewed_read_and_released(tenant):
         "id": grant["id"], "state": "granted", "agent": f"{tenant.name}-http", "quota": tenant.name,
         "resources": {tenant.kind: 2}, "fencing_token": grant["fencing_token"], "node": None, "cards": [],
         "suppliers": {tenant.kind: tenant.name}, "renew_in": 10, "expires_in": 30, "ends_in": None,
+        "environment": grant["environment"],
     }  # fmt: skip
     assert tenant.renew(grant) == grant
     assert tenant.read(grant) | {"renew_in": 10, "expires_in": 30} == grant
@@ -183,7 +184,8 @@ def test_a_gpu_lease_outlasts_its_nodes_move_to_another_teams_pool(tenant, new_t
     grant = tenant.acquire(resources={"gpu": 1}, gpu_models=["H100"])
     manager.create_pool(node, dedicated_to=[new_tenant().name])
     manager.move_nodes([node], to=node)
-    assert tenant.renew(grant) == grant | {"cards": []}
+    hidden = grant["environment"] | {"CUDA_VISIBLE_DEVICES": "", "RAFTALLOC_GPU_INDICES": ""}
+    assert tenant.renew(grant) == grant | {"cards": [], "environment": hidden}
     assert tenant.read(grant).status == 200
 
 
