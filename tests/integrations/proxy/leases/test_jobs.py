@@ -3,6 +3,7 @@
 import pytest
 
 from raftalloc.api.v1.access_pb2 import PrincipalLimits, SetPrincipalLimitsRequest
+from raftalloc.client.client import Client
 from raftalloc.client.stubs import allocator
 from tests.integrations.llm.support import eventually
 
@@ -95,9 +96,13 @@ def test_the_listing_renews_nothing(tenant):
     eventually(lambda: tenant.call("GET", "/-/allocations")["allocations"], [])
 
 
-def test_a_stored_refusal_asks_for_a_new_key(tenant, manager):
-    limits = SetPrincipalLimitsRequest(limits=PrincipalLimits(principal=tenant.name, pending=1))
-    manager.client.access.set_principal_limits(limits)
+def test_a_stored_refusal_asks_for_a_new_key(tenant, cluster, on_loop):
+    async def limit_pending():
+        async with Client(cluster.endpoints, tls=cluster.tls) as client:
+            limits = PrincipalLimits(principal=tenant.name, pending=1)
+            await client.access.set_principal_limits(SetPrincipalLimitsRequest(limits=limits))
+
+    on_loop(limit_pending())
     earlier = [tenant.acquire(), tenant.acquire(wait="1m")]
     refused = tenant.acquire(wait="1m", key="first")
     for each in reversed(earlier):
