@@ -27,6 +27,7 @@ from raftalloc.integrations.proxy.filters import mask
 from raftalloc.integrations.proxy.headers import Headers, find_credential, to_upstream
 from raftalloc.integrations.proxy.leases import errors as lease_errors
 from raftalloc.integrations.proxy.leases import routes
+from raftalloc.integrations.proxy.leases.details import Details
 from raftalloc.integrations.proxy.leases.requests import LEASE_BODY_BYTES_MAX
 from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay, open_session
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, find_route
@@ -62,6 +63,7 @@ class Gateway:
         self.calls = Capacity(CALLS_MAX, "open calls")
         self.waiting = Capacity(WAITING_MAX, "waiting calls")
         self.buffered = Capacity(BUFFERED_BYTES_MAX, "bytes of request bodies")
+        self._lease_details = Details()
         by_name = {each.name: each for each in upstreams}
         self._find_route = functools.lru_cache(256)(functools.partial(find_route, by_name))
         self._hosts = {each.name: each.host for each in upstreams}
@@ -128,7 +130,7 @@ class Gateway:
             self.buffered.release(account.principal, len(content))
             # A stopping proxy ends renewals at once, as they may be polls. Another proxy takes them.
             call.is_admitted = operation.path != routes.RENEWAL
-            return await routes.respond(request, operation, content, account)
+            return await routes.respond(request, operation, content, account, self._lease_details)
 
     @contextlib.asynccontextmanager
     async def _own_call(self, request: web.BaseRequest, call: OpenCall) -> AsyncIterator[Account]:

@@ -278,9 +278,8 @@ class _Runner:
         self._handle_signals(_OTHER_SIGNALS)
         restore_locale()
         environment = build_environment(allocation._message, allocation.gpus, grant.suppliers)
-        if (
-            grant.devices
-        ):  # Only this machine can name the cards of a node that was registered by hand.
+        if grant.devices:
+            # Only this machine can name the cards of a node that was registered by hand.
             environment[DEVICES] = grant.devices
             environment[GPU_INDICES] = grant.card_numbers
             _warn_of_mixed_models(allocation.gpus)

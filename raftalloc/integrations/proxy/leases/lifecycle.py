@@ -32,19 +32,6 @@ async def acquire(
     return found, response.queued.why
 
 
-async def explain_wait(client: Client, pending: Allocation) -> Rejection:
-    """Return the present cause of a wait. This is too costly for every poll."""
-    question = allocator_pb2.ExplainRequest(
-        request_id=pending.id, without_estimate=True, without_changes=True
-    )
-    answer = await client.allocator.explain(question)
-    return Rejection(
-        code=answer.blockers[0].code if answer.blockers else "",
-        message="; ".join(blocker.message for blocker in answer.blockers),
-        holders=answer.holders,
-    )
-
-
 async def renew(client: Client, allocation_id: int, *, polls: bool = False) -> Allocation:
     """Renew a lease unless it has ended. With `polls`, a pending request waits for its grant."""
     found = await _find(client, allocation_id)

@@ -9,7 +9,6 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, usage_pb2
 from raftalloc.client.handles.end_reasons import describe_termination
 from raftalloc.client.handles.environment import job_variables
 from raftalloc.client.handles.holders import describe_reason
-from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.errors import Rejected
 from raftalloc.integrations.proxy.leases.timing import find_end, renewal_delay_ms
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
@@ -27,10 +26,11 @@ def describe_waiter(pending: Allocation, cause: Rejection | None) -> JsonObject:
     return reply
 
 
-async def describe_grant(client: Client, allocation: Allocation, *, is_renewed: bool) -> JsonObject:
+async def describe_grant(
+    client: Client, allocation: Allocation, suppliers: dict[str, str], *, is_renewed: bool
+) -> JsonObject:
     """Describe a live allocation. `is_renewed` says that its lease has just begun."""
     cards = await _find_cards(client, allocation)
-    suppliers = await supplier_variables(client, allocation)
     now_ms = await _read_clock_ms(client, allocation, is_renewed=is_renewed)
     end = find_end(allocation)
     reply = _summarize(allocation) | {

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1.types_pb2 import Allocation, Rejection
     from raftalloc.integrations.llm.payload import JsonObject
     from raftalloc.integrations.proxy.accounts import Account
+    from raftalloc.integrations.proxy.leases.details import Details
 
 REPLY_SECONDS_MAX: Final = 25.0
 """Load balancers often cut a call after 30 seconds."""
@@ -75,7 +76,11 @@ def find_operation(request: web.BaseRequest) -> Operation:
 
 
 async def respond(
-    request: web.BaseRequest, operation: Operation, content: bytes, account: Account
+    request: web.BaseRequest,
+    operation: Operation,
+    content: bytes,
+    account: Account,
+    details: Details,
 ) -> web.Response:
     """Answer an authenticated call. Raises `RaftallocError`."""
     _check_nothing_is_ignored(request, operation, content)
@@ -84,12 +89,14 @@ async def respond(
     try:
         async with asyncio.timeout(REPLY_SECONDS_MAX):
             if operation.is_acquire:
-                return await _acquire(content, request.headers.get(KEY_HEADER, ""), account)
+                return await _acquire(
+                    content, request.headers.get(KEY_HEADER, ""), account, details
+                )
             if operation.path == ALLOCATIONS:
                 return _reply(await describe_own(account.client, account.principal))
             if operation.path == STATUS:
                 return _reply(await describe_status(account.client, account.principal))
-            return await _act_on_id(operation, account)
+            return await _act_on_id(operation, account, details)
     except TimeoutError:
         raise OutcomeUnknown(f"the cluster gave no answer in {REPLY_SECONDS_MAX:g} s") from None
 
@@ -106,18 +113,20 @@ def _load_description() -> JsonObject:
     return description
 
 
-async def _acquire(content: bytes, key: str, account: Account) -> web.Response:
+async def _acquire(content: bytes, key: str, account: Account, details: Details) -> web.Response:
     allocation, cause = await lifecycle.acquire(
         account.client, parse_request(content, key, account)
     )
     if allocation.state == allocation.STATE_ENDED:
         raise ended_error(allocation, has_key=bool(key))
-    response = await _show(account, allocation, cause, 201, is_renewed=True)
+    if allocation.state == allocation.STATE_WAITING and cause.code:
+        details.record_cause(account, allocation.id, cause)
+    response = await _show(account, details, allocation, cause, 201, is_renewed=True)
     response.headers["location"] = ALLOCATION.format(id=allocation.id)
     return response
 
 
-async def _act_on_id(operation: Operation, account: Account) -> web.Response:
+async def _act_on_id(operation: Operation, account: Account, details: Details) -> web.Response:
     text = operation.id_text
     if not (is_id(text) and int(text)):
         raise InvalidRequest("id", f"{quote(text)} is not an ID", "use the `id` of the first reply")
@@ -130,14 +139,17 @@ async def _act_on_id(operation: Operation, account: Account) -> web.Response:
     else:
         allocation = await lifecycle.read(account.client, int(text))
         if allocation.state == allocation.STATE_WAITING:
-            cause = await lifecycle.explain_wait(account.client, allocation)
+            cause = await details.find_cause(account, allocation.id)
     if allocation.state == allocation.STATE_ENDED:
         raise ended_error(allocation, has_key=False)
-    return await _show(account, allocation, cause, 200, is_renewed=operation.path == RENEWAL)
+    return await _show(
+        account, details, allocation, cause, 200, is_renewed=operation.path == RENEWAL
+    )
 
 
 async def _show(
     account: Account,
+    details: Details,
     allocation: Allocation,
     cause: Rejection | None,
     status: int,
@@ -146,7 +158,9 @@ async def _show(
 ) -> web.Response:
     if allocation.state == allocation.STATE_WAITING:
         return _reply(describe_waiter(allocation, cause), 202)
-    return _reply(await describe_grant(account.client, allocation, is_renewed=is_renewed), status)
+    suppliers = await details.find_suppliers(account, allocation)
+    body = await describe_grant(account.client, allocation, suppliers, is_renewed=is_renewed)
+    return _reply(body, status)
 
 
 def _reply(body: JsonObject, status: int = 200) -> web.Response:

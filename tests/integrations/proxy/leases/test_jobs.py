@@ -1,10 +1,15 @@
 """What a CI job needs from a lease: its variables, its machine, the cause of a wait and protection."""
 
+import asyncio
+from unittest import mock
+
 import pytest
 
 from raftalloc.api.v1.access_pb2 import PrincipalLimits, SetPrincipalLimitsRequest
 from raftalloc.client.client import Client
 from raftalloc.client.stubs import allocator
+from raftalloc.errors import Overloaded
+from raftalloc.integrations.proxy.leases import details
 from tests.integrations.llm.support import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -43,7 +48,7 @@ def test_a_wait_names_its_holder(tenant):
     holder = tenant.acquire(agent="deploy-17")
     waiters = [tenant.acquire(wait="10m", key="k"), tenant.acquire(wait="10m")]
     for reply in *waiters, tenant.acquire(wait="10m", key="k"), tenant.read(waiters[1]):
-        assert reply["reason"]
+        assert reply["reason"] == "NO_CAPACITY"
         assert "deploy-17" in reply["message"]
     tenant.release(holder)
     assert f"{tenant.name}-http" in tenant.read(waiters[1])["message"]
@@ -62,6 +67,66 @@ def test_a_poll_asks_for_no_explanation(tenant, monkeypatch):
     waiter = tenant.acquire(wait="10m", lease="3s")
     monkeypatch.setattr(allocator.AllocatorService, "explain", None)
     assert tenant.renew(waiter).status == 202
+
+
+def test_frequent_reads_repeat_a_cause(tenant, monkeypatch):
+    monkeypatch.setattr(details, "SPARE_BURST", 0)
+    explain = mock.AsyncMock(wraps=details._explain)
+    monkeypatch.setattr(details, "_explain", explain)
+    holder = tenant.acquire(agent="first")
+    tenant.acquire(agent="second", wait="10m")
+    waiter = tenant.acquire(wait="10m")
+    tenant.release(holder)
+    replies = [tenant.read(waiter) for _ in range(2 * (details.REPEATS_MAX + 1))]
+    assert explain.await_count == 2  # One for each proxy.
+    assert {each["reason"] for each in replies} == {"NO_CAPACITY"}
+    assert all("second" in each["message"] for each in replies[-2:])
+    assert all("recent" in each["message"] for each in replies if "first" in each["message"])
+
+
+def test_a_tenant_gets_no_cause_that_an_administrator_read(
+    tenant, new_tenant, manager, monkeypatch
+):
+    monkeypatch.setattr(details, "SPARE_BURST", 0)
+    administrator = new_tenant()
+    manager.bind_role(administrator.name, "admin")
+    new_tenant().acquire(resources={tenant.kind: 2}, agent="secret-project")
+    waiter = tenant.acquire(wait="10m")
+    assert all("secret-project" in administrator.read(waiter)["message"] for _ in range(2))
+    assert not any("secret-project" in tenant.read(waiter)["message"] for _ in range(2))
+
+
+def test_a_read_survives_a_failed_explanation(tenant, monkeypatch):
+    tenant.acquire()
+    waiter = tenant.acquire(wait="10m")
+    explain = mock.AsyncMock(side_effect=Overloaded("busy"))
+    monkeypatch.setattr(allocator.AllocatorService, "explain", explain)
+    assert [tenant.read(waiter).status for _ in range(2)] == [202, 202]
+    assert explain.await_count
+
+
+@pytest.mark.parametrize("is_granted", [True, False])
+def test_a_read_survives_the_end_of_the_wait(tenant, monkeypatch, is_granted):
+    holder = tenant.acquire()
+    waiter = tenant.acquire(wait="10m")
+    explain = details._explain
+
+    async def explain_too_late(client, request_id):
+        await asyncio.to_thread(tenant.release, holder if is_granted else waiter)
+        return await explain(client, request_id)
+
+    monkeypatch.setattr(details, "_explain", explain_too_late)
+    reply = tenant.read(waiter)
+    assert (reply.status, reply.get("reason")) == (202, None)
+    assert tenant.read(waiter).status == (200 if is_granted else 410)
+
+
+def test_renewals_do_not_read_the_provider_again(tenant, monkeypatch):
+    read = mock.AsyncMock(wraps=details.supplier_variables)
+    monkeypatch.setattr(details, "supplier_variables", read)
+    grant = tenant.acquire()
+    assert all(tenant.renew(grant)["environment"] == grant["environment"] for _ in range(6))
+    assert read.await_count == 2  # One for each proxy.
 
 
 def test_only_a_permitted_caller_protects_its_lock(tenant, new_tenant, manager):
