@@ -38,21 +38,21 @@ class _Cause(NamedTuple):
 
 
 class Details:
-    """Causes of waits and variables of suppliers. Each token has its own, as its view may differ."""
+    """Causes of waits and variables of suppliers. Each principal has its own, as views differ."""
 
     def __init__(self) -> None:
-        self._causes: OrderedDict[tuple[Account, int], _Cause] = OrderedDict()
+        self._causes: OrderedDict[tuple[str, int], _Cause] = OrderedDict()
         self._suppliers: OrderedDict[tuple[object, ...], dict[str, str]] = OrderedDict()
         self._spare_spent_until = 0.0
 
     def record_cause(self, account: Account, request_id: int, cause: Rejection) -> None:
         copy = Rejection(code=cause.code, message=cause.message, holders=cause.holders)
         copy.holders.stale = True  # They may have changed by the time of a later reply.
-        _store(self._causes, (account, request_id), _Cause(copy))
+        _store(self._causes, (account.principal, request_id), _Cause(copy))
 
     async def find_cause(self, account: Account, request_id: int) -> Rejection | None:
         """Return the present cause of a wait or, under many reads, a recent one."""
-        key = account, request_id
+        key = account.principal, request_id
         last = self._causes.get(key)
         if last and last.repeats < REPEATS_MAX and not self._take_spare():
             _store(self._causes, key, last._replace(repeats=last.repeats + 1))
@@ -66,7 +66,12 @@ class Details:
 
     async def find_suppliers(self, account: Account, allocation: Allocation) -> dict[str, str]:
         """Return the suppliers' variables. Like `run`, this reads them once for each grant."""
-        key = account, allocation.id, allocation.granted_ms, *sorted(allocation.suppliers.items())
+        key = (
+            account.principal,
+            allocation.id,
+            allocation.granted_ms,
+            *sorted(allocation.suppliers.items()),
+        )
         variables = self._suppliers.get(key)
         if variables is None:
             variables = await supplier_variables(account.client, allocation)
