@@ -1,4 +1,4 @@
-"""Shell scripts share two units through HAProxy and two proxies, while processes are killed."""
+"""Shell scripts share two units through two proxies, under kills and preemption."""
 
 import asyncio
 import contextlib
@@ -20,19 +20,25 @@ from tools.support.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(400)]
 
+SCRIPT = ROOT / "examples/hold.sh"
 SCRIPTS = 20
 # The locks stand for the units. The kernel frees one when its holder dies, so a third holder finds none.
 JOB = """
 exec 8>unit0 9>unit1
 flock -n 8 || flock -n 9 || echo overlap >>log
-echo $PPID >>log
-exec sleep 4
+trap 'trap "" TERM; sleep 7; echo $0 >>cleaned; exit' TERM
+echo $0 >>log
+sleep 4
+while [ -e linger ]; do touch lingering.$0; sleep 0.2; done
 """
+# It passes the script's process ID to the job.
+LAUNCH = 'exec "$@" $$'
 
 
 async def set_up(cluster):
     async with ResourceManager(endpoints=cluster.endpoints, tls=cluster.tls, timeout=60) as manager:
         await manager.register_node("orders", {"db_connections": 2}, provider=True)
+        await manager.set_queue(preemption="lower_priority", grace="30s", min_run=0)
         await manager.set_quota("ci", {})
         await manager.bind_role("ci", "agent", quota="ci")
         return (await manager.issue_token("ci")).secret
@@ -47,6 +53,20 @@ async def spawn(*command, **options):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         await process.communicate()
+
+
+@contextlib.asynccontextmanager
+async def run_proxies(cluster, haproxy, port):
+    """Yield the processes of two proxies, which HAProxy serves at `port`."""
+    async with run_proxy(cluster) as first, run_proxy(cluster) as second:
+        config = cluster.directory / "haproxy.cfg"
+        config.write_text(
+            "global\n  maxconn 200\ndefaults\n  mode http\n  timeout connect 1s\n  timeout client 30s\n"
+            f"  timeout server 30s\nlisten leases\n  bind 127.0.0.1:{port}\n  balance roundrobin\n"
+            + "".join(f"  server p{each.pid} {url[7:]} check\n" for each, url in (first, second))
+        )
+        async with spawn(haproxy, "-db", "-f", config):
+            yield first[0], second[0]
 
 
 async def curl(url, token, *options):
@@ -66,28 +86,33 @@ def test_no_unit_has_two_holders_and_all_come_back(tmp_path, run, program, free_
         assert "overlap" not in lines
         return [int(each) for each in lines]
 
+    async def preempt_both_holders(variables):
+        """Return the two scripts that a more urgent one has displaced."""
+        linger = tmp_path / "linger"
+        linger.touch()
+        await until(lambda: len(list(tmp_path.glob("lingering.*"))) == 2)
+        urgent = (SCRIPT, "--request", '{"priority": "high"}', '{"db_connections": 2}')
+        both_units = ("flock", "-n", "unit0", "flock", "-n", "unit1", "rm", linger)
+        async with spawn(*urgent, *both_units, cwd=tmp_path, env=variables) as process:
+            assert await process.wait() == 0
+        return {int(each.suffix[1:]) for each in tmp_path.glob("lingering.*")}
+
     async def scenario(stack):
         cluster = LocalCluster.create(tmp_path / "cluster", any_ports=True)
         await stack.enter_async_context(cluster)
         cluster.start()
         await cluster.wait_leader()
         token = await set_up(cluster)
-        proxies = [await stack.enter_async_context(run_proxy(cluster)) for _ in range(2)]
-        (tmp_path / "haproxy.cfg").write_text(
-            "global\n  maxconn 200\ndefaults\n  mode http\n  timeout connect 1s\n  timeout client 30s\n"
-            f"  timeout server 30s\nlisten leases\n  bind 127.0.0.1:{port}\n  balance roundrobin\n"
-            + "".join(f"  server p{each.pid} {url[7:]} check\n" for each, url in proxies)
-        )
-        await stack.enter_async_context(spawn(haproxy, "-db", "-f", tmp_path / "haproxy.cfg"))
+        proxies = await stack.enter_async_context(run_proxies(cluster, haproxy, port))
         url = f"http://127.0.0.1:{port}"
-        command = (ROOT / "examples/hold.sh", '{"db_connections": 1}', "sh", "-c", JOB)
+        command = ("sh", "-c", LAUNCH, "sh", SCRIPT, '{"db_connections": 1}', "sh", "-c", JOB)
         variables = os.environ | {"RAFTALLOC_URL": url, "RAFTALLOC_TOKEN": token}
         scripts = [
             await stack.enter_async_context(spawn(*command, cwd=tmp_path, env=variables))
             for _ in range(SCRIPTS)
         ]
         await started(2)
-        proxies[0][0].kill()
+        proxies[0].kill()
         await started(4)
         await cluster.kill(await cluster.wait_leader())
         lone = (await started(6))[-1]
@@ -96,11 +121,16 @@ def test_no_unit_has_two_holders_and_all_come_back(tmp_path, run, program, free_
         waiter = next(each.pid for each in scripts if each.pid not in running)
         for group in running[-1], waiter:
             os.killpg(group, signal.SIGKILL)
+        await started(11)
+        preempted = await preempt_both_holders(variables)
         codes = {each.pid: await each.wait() for each in scripts}
-        assert {pid for pid, code in codes.items() if code} == {lone, running[-1], waiter}
+        killed = dict.fromkeys((lone, running[-1], waiter), -signal.SIGKILL)
+        failed = {pid: code for pid, code in codes.items() if code}
+        assert failed == killed | dict.fromkeys(preempted, 143)
+        assert {int(each) for each in (tmp_path / "cleaned").read_text().split()} >= preempted
         assert len(await started(0)) == SCRIPTS - 1
         # The killed scripts' leases may still run.
-        everything = (command[0], '{"db_connections": 2}', "true")
+        everything = (SCRIPT, '{"db_connections": 2}', "true")
         last = await stack.enter_async_context(spawn(*everything, env=variables))
         assert await last.wait() == 0
         status = json.loads(await curl(f"{url}/-/status", token))
