@@ -2,6 +2,7 @@
 # Downloads go to the directory $scratch.
 
 PATH="$PATH:$scratch/usr/bin:$scratch/kubernetes/bin:$scratch/actionlint/bin"
+PATH="$PATH:$scratch/openapi/node_modules/.bin"
 
 have() { hash "$@" 2>/dev/null; }
 
@@ -40,7 +41,10 @@ install_actionlint() {
 # The tests find these packages through NODE_PATH.
 install_node_sdk() {
     timeout 300 npm install --prefix "$scratch/node" --ignore-scripts --no-audit --no-fund \
-        openai@7.83.0 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1 typescript@7.1.2 @types/node@26.6.13
+        openai@7.83.0 @grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1 typescript@7.1.2 @types/node@26.6.13 \
+        openapi-fetch@0.17.0
+    # The generator needs an older TypeScript than the one that checks its output.
+    timeout 300 npm install --prefix "$scratch/openapi" --ignore-scripts --no-audit --no-fund openapi-typescript@7.13.0
     export NODE_PATH="$scratch/node/node_modules"
 }
 
