@@ -82,9 +82,9 @@ note_lease() {
     hold_kill_at=$((hold_sent + hold_left - 1))
 }
 
-# A drain's deadline can be hours away, and the command may well finish before it.
+# The end can be hours away, and the command may well finish before it.
 has_notice() {
-    reply_has '.state == "ending" and (.reason != "DRAINED" or .ends_in <= 60)'
+    reply_has '.state == "ending" and .ends_in <= 60'
 }
 
 await_grant() {
@@ -215,32 +215,36 @@ keep_lease() {
     esac
 }
 
-# What outlives the command has ten seconds to finish. After SIGTERM it has five, or the time of a notice.
-leftovers_have_time() {
-    hold_finish_at=${hold_finish_at:-$((hold_now + 10))}
-    [ "$hold_now" -le "$hold_finish_at" ] || ask_to_stop
-    if [ -n "$hold_is_stopping" ] && [ -z "$hold_has_notice" ]; then
-        hold_leave_at=${hold_leave_at:-$((hold_now + 5))}
-        [ "$hold_now" -le "$hold_leave_at" ]
-    fi
+is_interrupted() {
+    [ -n "$hold_is_interrupted" ] || ! is_running $$
 }
 
-# Return when the command and its children have gone, or when they must be killed.
+# A command that exits by itself may leave a server running. Its children count only once it must stop.
+has_work() {
+    ! is_interrupted || ask_to_stop
+    is_running "$hold_job" || { [ -n "$hold_is_stopping" ] && has_leftovers; }
+}
+
+# What outlives the command or the script has five seconds to stop, or the time of a notice.
+leftovers_have_time() {
+    hold_leave_at=${hold_leave_at:-$((hold_now + 5))}
+    [ -n "$hold_has_notice" ] || [ "$hold_now" -le "$hold_leave_at" ]
+}
+
+# Keep the lease until the work has ended. It fails if the work must be killed.
 watch_family() {
-    while is_running "$hold_job" || has_leftovers; do
+    while has_work; do
         hold_now=$(date +%s)
         if [ "$hold_now" -ge "$hold_kill_at" ]; then
-            break
+            return 1
         elif [ "$hold_now" -ge "$hold_renew_at" ]; then
             keep_lease
             continue
         elif [ "$hold_now" -ge $((hold_kill_at - hold_warning)) ]; then
             stop_early "the lease is running out: $hold_reply"
-        elif [ -n "$hold_is_interrupted" ] || ! is_running $$; then
-            ask_to_stop
         fi
         if ! is_running "$hold_job" || ! is_running $$; then
-            leftovers_have_time || break
+            leftovers_have_time || return 1
         fi
         sleep 0.2
     done
@@ -249,16 +253,16 @@ watch_family() {
 # This runs as a second process, so that the command is stopped even if the script is killed.
 supervise() {
     trap 'hold_is_interrupted=yes' USR1
-    trap '' TERM HUP
+    trap '' INT TERM HUP
     (
         trap - TERM HUP
         eval "$hold_exports"
         exec "$@"
     ) <&3 3<&- &
     hold_job=$!
-    watch_family
-    kill_family
-    if [ "${hold_now:-0}" -ge "$hold_kill_at" ]; then
+    set +e # Under `sh -e`, a failed renewal would leave the command unsupervised.
+    watch_family || kill_family
+    if [ "$hold_now" -ge "$hold_kill_at" ]; then
         say "lost: $hold_reply"
         hold_code=143
     fi
@@ -270,12 +274,13 @@ interrupt() {
     trap '' INT TERM HUP
     kill -s USR1 $! 2>/dev/null
     wait
+    kill_family # A signal to the whole group can end the command before the supervisor hears of it.
     exit 143
 }
 
 main() {
-    unset hold_agent hold_code hold_family hold_job hold_finish_at hold_leave_at hold_now
-    unset hold_has_notice hold_is_interrupted hold_is_stopping
+    hold_agent='' hold_code='' hold_family='' hold_grant='' hold_group='' hold_job=''
+    hold_has_notice='' hold_is_interrupted='' hold_is_stopping='' hold_leave_at='' hold_now=0
     hold_fields='{}'
     while [ $# -ge 2 ]; do
         case $1 in

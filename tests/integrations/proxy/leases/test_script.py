@@ -31,7 +31,7 @@ def start(tenant, program, tmp_path):
     program("ps")
     processes = []
 
-    def start(*command, amount=2, resources=None, options=(), shell="sh", **variables):
+    def start(*command, amount=2, resources=None, options=(), shell="sh", flags=(), **variables):
         variables = {"RAFTALLOC_URL": tenant.url, "RAFTALLOC_TOKEN": tenant.token} | variables
         interpreter = [program(shell)]
         tools = {name: program(name) for name in ("curl", "jq")}
@@ -40,7 +40,7 @@ def start(tenant, program, tmp_path):
             variables["PATH"] = str(link_applets(tmp_path / "bin", program(shell), tools))
         resources = json.dumps(resources or {tenant.kind: amount})
         process = subprocess.Popen(
-            [*interpreter, SCRIPT, *options, resources, *command],
+            [*interpreter, *flags, SCRIPT, *options, resources, *command],
             env=os.environ | variables,
             cwd=tmp_path,
             text=True,
@@ -165,8 +165,10 @@ def test_control_characters_stay_data(serve, start, tmp_path, shell):
     assert not (tmp_path / "pwned").exists()
 
 
-def test_it_kills_the_command_when_renewals_get_no_answer(serve, start):
-    code, output, errors = finish(start(*IGNORING, RAFTALLOC_URL=serve(*[grant(12)] * 2)))
+@pytest.mark.parametrize("flags", [(), ("-eu",)])
+def test_it_kills_the_command_when_renewals_get_no_answer(serve, start, flags):
+    url = serve(*[grant(12)] * 2)
+    code, output, errors = finish(start(*IGNORING, flags=flags, RAFTALLOC_URL=url))
     assert (code, output.startswith("started\n"), "lost: curl" in errors) == (143, True, True)
 
 
@@ -259,6 +261,15 @@ def test_the_caller_can_choose_another_machine(start):
     assert variables_of(script)["RAFTALLOC_NODE_ID"] == "away"
 
 
+@pytest.mark.parametrize("shell", SHELLS)
+def test_ctrl_c_reaches_the_command_as_one_sigterm(tenant, start, shell):
+    command = "trap 'echo INT' INT; trap 'echo TERM; exit' TERM; echo started; sleep 600 & wait"
+    script = start("sh", "-c", command, shell=shell)
+    assert script.stdout.readline() == "started\n"
+    os.killpg(script.pid, signal.SIGINT)
+    assert (finish(script)[:2], tenant.load()) == ((143, "TERM\n"), (0, 0))
+
+
 def test_it_runs_nothing_without_a_grant(start):
     code, output, errors = finish(start("echo", "started", amount=3))
     assert (code, output, errors.startswith('not granted: {"error"')) == (1, "", True)
@@ -297,18 +308,18 @@ def test_a_child_that_is_slow_to_stop_keeps_the_resources(tenant, start, send, s
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_a_child_that_outlives_the_command_keeps_the_resources(tenant, start, shell):
-    child = "sleep 1; echo alone; read line <&4; echo finished"
-    script = start("sh", "-c", 'exec 4<&0; sh -c "$0" & exit 7', child, shell=shell)
-    assert script.stdout.readline() == "alone\n"
-    assert tenant.load() == (1, 0)
-    assert (finish(script), tenant.load()) == ((7, "finished\n", ""), (0, 0))
+def test_a_server_that_the_command_starts_outlives_the_lease(tenant, start, shell):
+    script = start("sh", "-c", "exec 4<&0; cat <&4 & exit 7", shell=shell)
+    assert (script.wait(WAIT_TIMEOUT_S), tenant.load()) == (7, (0, 0))
+    assert finish(script, "alive\n") == (7, "alive\n", "")
 
 
 @pytest.mark.heavy
-def test_a_child_that_never_ends_is_killed_before_the_release(tenant, start):
-    script = start("sh", "-c", '"$@" & exit 7', "sh", *IGNORING)
-    assert (finish(script)[:2], tenant.load()) == ((7, "started\nstopping\n"), (0, 0))
+def test_a_child_that_ignores_sigterm_is_killed_before_the_release(tenant, start):
+    script = start("sh", "-c", '"$@"; true', "sh", *IGNORING)
+    assert script.stdout.readline() == "started\n"
+    script.terminate()
+    assert (finish(script)[:2], tenant.load()) == ((143, "stopping\n"), (0, 0))
 
 
 @pytest.mark.heavy
@@ -319,7 +330,7 @@ def test_a_handler_has_the_time_of_a_notice(tenant, manager, start, shell):
     options = request(lease="10s")
     script = start("sh", "-c", 'sh -c "$0"; true', child, options=options, shell=shell)
     assert script.stdout.readline() == "started\n"
-    manager.terminate(allocation_of(tenant)["id"], reason="disk swap", grace="5m")
+    manager.terminate(allocation_of(tenant)["id"], reason="disk swap", grace="1m")
     assert script.stdout.readline() == "cleaned\n"
     assert tenant.read(allocation_of(tenant))["state"] == "ending"
     assert (finish(script)[0], tenant.load()) == (143, (0, 0))
@@ -332,6 +343,13 @@ def test_a_command_that_ignores_sigterm_is_killed(tenant, manager, start, grace)
     manager.terminate(allocation_of(tenant)["id"], reason="disk swap", grace=grace)
     code, _, errors = finish(script)
     assert (code, "lost: " in errors, tenant.load()) == (143, True, (0, 0))
+
+
+def test_a_long_grace_period_lets_the_command_finish(tenant, manager, start):
+    script = start("sh", "-c", "echo started; read line; sleep 4; echo finished")
+    assert script.stdout.readline() == "started\n"
+    manager.terminate(allocation_of(tenant)["id"], reason="disk swap", grace="10m")
+    assert finish(script) == (0, "finished\n", "")
 
 
 def test_a_distant_drain_lets_the_command_finish(tenant, manager, start):
