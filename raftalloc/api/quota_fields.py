@@ -228,7 +228,7 @@ FIELDS: Final = (
         FieldType.ADJUSTMENTS,
         flag="--adjustment",
         label="adjustment",
-        help="Automatic adjustment rule: busy='waits>5m: nominal+20%, for=10m' (see quota rule add).",
+        help="Automatic adjustment rule: busy='waits>5m: weight+20%, for=10m' (see quota rule add).",
     ),
     QuotaField(
         "refuse_unknown",

@@ -399,6 +399,7 @@ class RateLimitStatus(_message.Message):
     STOPPED_FIELD_NUMBER: _builtins.int
     STOPPED_COUNT_FIELD_NUMBER: _builtins.int
     REJECTS_NEW_AGENTS_FIELD_NUMBER: _builtins.int
+    THROTTLED_MS_FIELD_NUMBER: _builtins.int
     waiters: _builtins.int
     """The number of holders that are waiting for tokens under this limit."""
     fallback_leases: _builtins.int
@@ -409,6 +410,10 @@ class RateLimitStatus(_message.Message):
     """The number of such stops."""
     rejects_new_agents: _builtins.bool
     """With `limit.each_agent`, whether an agent that has no buckets yet gets THROTTLE_FULL."""
+    throttled_ms: _builtins.int
+    """When this limit last refused or delayed a call, if that was in the last five minutes and under
+    the present leader. Otherwise 0.
+    """
     @_builtins.property
     def limit(self) -> Global___RateLimit:
         """The configuration, with defaults filled in."""
@@ -437,10 +442,11 @@ class RateLimitStatus(_message.Message):
         stopped: _abc.Iterable[Global___CircuitStatus] | None = ...,
         stopped_count: _builtins.int = ...,
         rejects_new_agents: _builtins.bool = ...,
+        throttled_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "provider", b"provider"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "fallback_leases", b"fallback_leases", "in_flight", b"in_flight", "limit", b"limit", "provider", b"provider", "rejects_new_agents", b"rejects_new_agents", "stopped", b"stopped", "stopped_count", b"stopped_count", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "fallback_leases", b"fallback_leases", "in_flight", b"in_flight", "limit", b"limit", "provider", b"provider", "rejects_new_agents", b"rejects_new_agents", "stopped", b"stopped", "stopped_count", b"stopped_count", "throttled_ms", b"throttled_ms", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,12 +39,14 @@ from raftalloc.server.convert import throttle_requests as requests
 from raftalloc.server.convert import throttle_responses as responses
 from raftalloc.server.edits.in_flight import limit_subject
 from raftalloc.server.edits.limits import check_limit_patch, resolve_limit
+from raftalloc.server.servicers.recent_throttling import RecentThrottling
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service.leader.slots import Slots
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftalloc.core.query.throttle import LimitStatus
     from raftalloc.runtime.ports import Clock, Rng
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
@@ -71,6 +73,7 @@ class ThrottleReads:
     def __init__(self, *, engine: Engine, cluster_clock: ClusterClock) -> None:
         self._engine = engine
         self._cluster_clock = cluster_clock
+        self._recent = RecentThrottling()
 
     async def GetLimit(self, request: pb.GetLimitRequest, call: Call) -> pb.GetLimitResponse:
         name, scope = requests.parse_key(request)
@@ -87,7 +90,7 @@ class ThrottleReads:
         view = call.view(self._engine.state)
         if not found or (view and not view.sees_limit(scope)):
             return None
-        status = responses.status_to_proto(found[0])
+        status = self._describe(found[0])
         digest = digest_limit(self._engine.state, name, scope)
         return pb.GetLimitResponse(status=status, index=self._engine.index, digest=digest)
 
@@ -102,7 +105,7 @@ class ThrottleReads:
             found = [status for status in found if view.sees_limit(status.limit.scope)]
         response = pb.ListLimitsResponse(index=self._engine.index)
         for count, status in enumerate(found, 1):
-            response.limits.append(responses.status_to_proto(status))
+            response.limits.append(self._describe(status))
             if count % validation.PAGE_DEFAULT == 0:
                 await asyncio.sleep(0)
         return response
@@ -121,9 +124,14 @@ class ThrottleReads:
             raise self._name_largest_limit(error, caller, call)
         return pb.ExplainThrottleResponse(
             throttled=responses.throttled_to_proto(state, found.name, found.throttled),
-            limits=map(responses.status_to_proto, found.limits),
+            limits=map(self._describe, found.limits),
             index=self._engine.index,
         )
+
+    def _describe(self, status: LimitStatus) -> pb.RateLimitStatus:
+        message = responses.status_to_proto(status)
+        message.throttled_ms = self._recent.find(status.name, status.limit.scope, self._now_ms())
+        return message
 
     def _match(self, caller: Caller, message: pb.ThrottleCaller, call: Call) -> Caller:
         return match_agent_type(
@@ -247,7 +255,10 @@ class ThrottleServicer(ThrottleReads):
         record = state.throttle.provider(name).holders.get(command.holder)
         if record is None or record.sequence != command.sequence:
             raise rejection_to_error(Rejection(rejections.STALE_DRAW, "sequence", command.holder))
-        return responses.draw_response(state, record, outcome.index, self._cluster)
+        response = responses.draw_response(state, record, outcome.index, self._cluster)
+        if command.need and record.reason:  # No call waits for tokens that are drawn ahead.
+            self._recent.record(name, response.throttled, self._now_ms())
+        return response
 
     def _last_report(self, command: DrawRate, call: Call) -> DrawRate:
         """Keep only the usage of a caller whose credential expired. Raises `Unauthenticated` if it wants more."""
@@ -278,13 +289,15 @@ class ThrottleServicer(ThrottleReads):
         throttled, index = await self._attempt_until_done(command, request.wait_ms / 1000, call)
         state = self._engine.state
         name = provider_name(state, command.caller, command.permit_id)
-        return pb.AcquireResponse(
+        response = pb.AcquireResponse(
             granted=throttled is None,
             permit_id="" if throttled else command.permit_id,
             throttled=responses.throttled_to_proto(state, name, throttled),
             name=name,
             index=index,
         )
+        self._recent.record(name, response.throttled, self._now_ms())
+        return response
 
     async def Settle(self, request: pb.SettleRequest, call: Call) -> pb.SettleResponse:
         command = requests.parse_settle(request)

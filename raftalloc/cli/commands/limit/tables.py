@@ -142,6 +142,8 @@ def _format_state(status: throttle_pb2.RateLimitStatus, available: int) -> str:
         (f"{status.stopped_count} {effect}", status.stopped_count),
         ("no new agents", status.rejects_new_agents),
         ("empty", available <= 0),
+        ("calls waiting", status.waiters),
+        ("recently throttled", status.throttled_ms and not status.waiters),
     )
     return ", ".join(label for label, applies in states if applies) or "ok"
 

@@ -12,6 +12,7 @@ from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.cli.arguments import split_amounts
 from raftalloc.client.model.removals import NONE
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import parse_kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -67,8 +68,10 @@ def _parse_option(spec: QuotaField, value: Any) -> object:
     if value == NONE:
         return None
     match spec.type:
-        case FieldType.AMOUNTS | FieldType.ADJUSTMENTS:
+        case FieldType.AMOUNTS:
             return parse_pairs(value, field=spec.key)
+        case FieldType.ADJUSTMENTS:
+            return _parse_rules(value, field=spec.key)
         case FieldType.BUDGETS:
             return parse_budget_words(value, field=spec.key)
         case FieldType.COUNT:
@@ -108,6 +111,20 @@ def parse_pairs(words: Sequence[str], *, field: str) -> dict[str, str]:
     if list(words) == [NONE]:
         return {}
     return split_amounts(words, field=field)
+
+
+def _parse_rules(words: Sequence[str], *, field: str) -> dict[str, str]:
+    """Split `NAME=RULE` arguments. Each is one rule, whose options have commas and equals signs."""
+    rules: dict[str, str] = {}
+    for word in words if list(words) != [NONE] else ():
+        typed_name, sign, rule = word.partition("=")
+        if not sign:
+            raise InvalidRequest(field, f"{word!r:.40} is not NAME=RULE", "put a name before it")
+        name = parse_kind(typed_name, field)
+        if name in rules:
+            raise InvalidRequest(f"{field}.{name}", "is specified twice", "name each rule once")
+        rules[name] = rule
+    return rules
 
 
 def _parse_count(word: str, *, field: str) -> int:

@@ -18,10 +18,13 @@ export default {
     return {
       summary: result.data && `The causes of ${duration(wait_seconds * 1000)} of waiting and ${count(rejections, "rejection")}`,
       controls: [quotaSelect(), poolSelect(), picker],
-      content: panel("", loaded(result, ({ bottlenecks, warnings }) => [ranking(bottlenecks), notes(warnings)])),
+      content: panel("", loaded(result, ({ bottlenecks, warnings }) => [ranking(bottlenecks), notes([...weighting(result.data), ...warnings])])),
     };
   },
 };
+
+const weighting = ({ rejections, rejection_weight_seconds }) =>
+  rejections > 0 ? [`In the share of delay, a rejection counts as ${duration(rejection_weight_seconds * 1000)} of waiting.`] : [];
 
 const workflowLinks = ({ workflows }) =>
   workflows.length > 0 && h("div", h("small.chips", workflows.slice(0, WORKFLOWS_LINKED_MAX).map((workflow) => budgetWorkflow({ workflow }))));

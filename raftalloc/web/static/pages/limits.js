@@ -1,6 +1,6 @@
 import { isScoped } from "../access.js";
 import { h } from "../dom.js";
-import { DAY, HOUR, MINUTE, count, duration, matches, number, relative } from "../format.js";
+import { DAY, HOUR, MINUTE, count, duration, matches, number, relative, time } from "../format.js";
 import { now, route, url } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { resumeAction } from "../widgets/actions.js";
@@ -68,6 +68,13 @@ function stoppedCallers(limits) {
 
 const isExhausted = ({ available }) => available <= 0;
 
+/** Marks limits that hold calls back, which they can do while tokens are left. */
+function throttleBadge(limits) {
+  if (limits.some(({ waiters }) => waiters > 0)) return badge("calls waiting", "warn");
+  const lastMs = Math.max(...limits.map(({ throttled_ms }) => throttled_ms));
+  return lastMs > 0 && h("span", { title: `Last at ${time(lastMs)}` }, badge("recently throttled", "warn"));
+}
+
 function providerPanel([name, limits], use) {
   const { breaker, paused_until_ms, billing_error } = limits[0].provider;
   const isPaused = paused_until_ms > now();
@@ -79,6 +86,7 @@ function providerPanel([name, limits], use) {
     billing_error && badge("blocked", "bad"),
     isPaused && badge("paused", "warn"),
     limits.some(({ buckets }) => buckets.some(isExhausted)) && badge("limit exhausted", "warn"),
+    throttleBadge(limits),
     limits.some((each) => each.rejects_new_agents) && badge("too many agents", "warn"),
     failed > 0 && badge(`${count(failed, "failed call")} in the last hour`, "warn"),
   ];
@@ -111,10 +119,10 @@ function bucketTable(limits) {
     table(rows, (_, position) => position, [
       ["Applies to", scope],
       ["Dimension", (row) => h("span.chips", row.rate.dimension, isExhausted(row) && badge("exhausted", "warn"))],
-      ["Rate", refill],
+      ["Rate", refill, "", ({ rate }) => (rate.period_ms ? rate.amount / rate.period_ms : null)],
       ["Available", ({ rate, available }) => meter(rate.burst, [[Math.max(available, 0), "used"]]), "meter-cell"],
       ["", ({ limit, rate, available }) => `${number(available)} of ${number(rate.burst)}${limit.each_agent ? " (lowest)" : ""}`, "number"],
-      ["Callers waiting", ({ waiters }) => number(waiters), "number"],
+      ["Callers waiting", (row) => [!row.waiters && throttleBadge([row]), " ", number(row.waiters)], "number", (row) => row.waiters],
     ]),
   );
 }
