@@ -38,6 +38,7 @@ EXAMPLES = {
     "quota set team --budget {}": [
         *("gpu=100h/month", "api_quota=50000/day", "cost=500/month", "tokens.openai=20000000/day")
     ],
+    "quota set team --budget cost=9/{}": ["5h"],
     "quota set team --workflow-budget {}": ["cost=5"],
     "quota set team --weight {}": ["2", "0.5"],
     "quota set team --default-duration {}": ["1h"],
@@ -62,11 +63,12 @@ EXAMPLES = {
     "submit {}": ["cpu=4 memory=8 api_quota=1000"],
     "submit cpu=1 --constraint {}": ["zone=a,b", "'zone notin (c)'", "'generation>=3'", "nvme"],
     "submit gpu=1 --count 4 --gang --term {}": TERMS,
-    "submit cpu=1 --agent {}": ["risk_eu_west"],
+    "submit cpu=1 --agent {}": ["risk", "risk_eu_west"],
+    "submit cpu=1 --agent crawler{}": ["_01"],
     "allocation renew 1 --extend {}": ["30m"],
     "allocation resize 1 {}": ["cpu=4 memory=8"],
     "explain --event {}": ["4711/2", "4711"],
-    "allocation list --time {}": [TIME, "-2h"],
+    "at allocations --time {}": [TIME, "-2h"],
     "reservation create flow {} --start +1h --duration 1h": ["cpu=8 memory=16 gpu=1"],
     "reservation create flow cpu=1 --duration 1h --start {}": ["+10m", "now", "earliest"],
     "reservation create flow cpu=1 --start +1h --duration {}": ["2h"],
@@ -123,7 +125,7 @@ def test_no_example_is_invalid(replica, raftalloc):
         result = raftalloc(*shlex.split(line))
         # An example need not fit this fleet, and its IDs and times need not exist in this log.
         is_rejected = result.exit_code == Exit.FAILURE and "remedy" in result.output
-        is_outside_log = re.match(r"error (event_index|at_index|at_time\w*):", result.output)
+        is_outside_log = re.match(r"error (event_index|at_index|at_time\w*|--time):", result.output)
         if not (result.exit_code == Exit.OK or is_rejected or is_outside_log):
             failures.append(f"{line}\n{result.output}")
     assert not failures, "\n".join(failures)

@@ -100,5 +100,6 @@ function shownValue(cell, style) {
   const text = nodes.filter((node) => typeof node === "string").join("");
   if (!isNumeric(style)) return text;
   const value = parseFloat(text.replace(/[,<]/g, ""));
-  return Number.isNaN(value) ? null : value;
+  if (Number.isNaN(value)) return null;
+  return text.startsWith("<") ? value / 2 : value;
 }
