@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+import re
+from typing import Any, Final
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.text import quote, tidy
 
 Arguments = dict[str, Any]
+
+_WITHOUT_UNIT: Final = re.compile(r"\+?(?=.*[1-9])[0-9.,]+(:[0-9.]+)?")
 
 
 def take_text(arguments: Arguments, name: str) -> str:
@@ -18,6 +22,20 @@ def take_text(arguments: Arguments, name: str) -> str:
     if not isinstance(value, str):
         raise InvalidRequest(name, "must be a string")
     return value
+
+
+def take_duration(arguments: Arguments, name: str) -> str:
+    """Remove and return the text of a duration, which must have a unit unless it is empty."""
+    text = tidy(take_text(arguments, name))
+    require_unit(text, name)
+    return text
+
+
+def require_unit(duration: str, field: str) -> None:
+    """Refuse `4` and `4:00`, which the CLI reads as seconds and minutes, but may mean hours."""
+    if _WITHOUT_UNIT.fullmatch(tidy(duration)):
+        remedy = "use a duration such as 90s, 30m, 4h or 2d"
+        raise InvalidRequest(field, f"{quote(duration)} needs a unit", remedy)
 
 
 def take_texts(arguments: Arguments, name: str) -> dict[str, str]:

@@ -1,94 +1,145 @@
 """Preview and start a drain or a maintenance window.
 
-The page sends back the instants of the preview, so the time that it showed is the time that applies.
+On confirmation the page sends the typed text again, so that a duration counts from then. It also
+sends the preview that it showed. If the text now has another effect, nothing is done.
 """
 
 from __future__ import annotations
 
 import re
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from raftalloc.api.json_form import to_json
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.drains import build_drain_request, find_replaced
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.runtime.system import SystemClock
 from raftalloc.values.text import quote, tidy
-from raftalloc.values.times import DAYS_FROM_TODAY, to_epoch_ms
+from raftalloc.values.times import DAYS_FROM_TODAY, is_bare_date, is_relative_time, to_epoch_ms
 from raftalloc.values.zones import parse_zone
-from raftalloc.web.arguments import parse_message, take_text
+from raftalloc.web.arguments import require_unit, take_duration, take_text
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
     from raftalloc.web.arguments import Arguments
 
 _TIME_OF_DAY: Final = re.compile(r"[0-9]{1,2}(:[0-9]{2}){1,2}")
+_FROM_NOW: Final = re.compile(r"^((now ?)?\+|in )", re.IGNORECASE)
+_WITH_OFFSET: Final = re.compile(r".*[T ].*[+-][0-9:]+")
+
+
+class _Time(NamedTuple):
+    """A typed time. `at_ms` is 0 if there is none, and `delay_ms` is set if it counts from now."""
+
+    at_ms: int = 0
+    delay_ms: int | None = None
+
+    def describe(self) -> dict[str, int] | None:
+        """Return a form that stays the same while the dialog is open."""
+        if self.delay_ms is not None:
+            return {"delay_ms": self.delay_ms}
+        return {"at_ms": self.at_ms} if self.at_ms else None
+
+
+class _Plan(NamedTuple):
+    request: fleet_pb2.DrainRequest
+    preview: dict[str, object]
+    allocations_count: int
 
 
 async def preview_drain(client: Client, arguments: Arguments) -> dict[str, object]:
-    """Return the instants that the typed times stand for, and what they would replace."""
-    request, now_ms = await _parse_request(client, arguments)
-    if 0 < request.deadline_ms < now_ms:
-        raise InvalidRequest("deadline", "is in the past", "use a later time, or now")
-    return await _describe(client, request, now_ms)
+    """Return what the typed times stand for, and what they would replace."""
+    return (await _plan(client, arguments)).preview
 
 
 async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
-    """Drain a node or book its maintenance. The result also has the fields of the preview."""
-    request, now_ms = await _parse_request(client, arguments)
-    description = await _describe(client, request, now_ms)
-    return {**to_json(await client.fleet.drain(request)), **description}
+    """Drain a node or book its maintenance, unless that would differ from `previewed`.
 
-
-async def _describe(
-    client: Client, request: fleet_pb2.DrainRequest, now_ms: int
-) -> dict[str, object]:
-    listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=request.node_id))
-    replaced = find_replaced(next(iter(listed.nodes), None), request, now_ms)
+    The result has the preview, the instants that apply, and what became of the allocations.
+    """
+    request, preview, count_before = await _plan(client, arguments)
+    if arguments.get("previewed") != preview:
+        raise Rejected(
+            "PREVIEW_CHANGED",
+            "the effect has changed since the preview, so nothing was done",
+            remedy="read the new preview, and confirm again",
+        )
+    response = await client.fleet.drain(request)
     return {
+        **to_json(response),
+        **preview,
         "deadline_ms": request.deadline_ms,
         "start_ms": request.start_ms,
-        "duration_ms": request.duration_ms,
-        "replaced_deadline_ms": replaced.deadline_ms,
-        "replaced_windows": [to_json(window) for window in replaced.windows],
+        "ended_count": max(count_before - response.moving_count - response.staying_count, 0),
     }
 
 
-async def _parse_request(
-    client: Client, arguments: Arguments
-) -> tuple[fleet_pb2.DrainRequest, int]:
-    """Return the request and the current time. Each setting is typed text, or else milliseconds."""
-    deadline = tidy(take_text(arguments, "deadline"))
-    start = tidy(take_text(arguments, "start"))
-    duration = tidy(take_text(arguments, "duration"))
+async def _plan(client: Client, arguments: Arguments) -> _Plan:
+    node_id = take_text(arguments, "node_id")
+    duration = take_duration(arguments, "duration")
     zone = take_text(arguments, "zone") or "UTC"
-    given = parse_message(arguments, fleet_pb2.DrainRequest)
+    listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
+    node = next(iter(listed.nodes), None)
     # An idle cluster's clock lags behind the wall clock.
     now_ms = max((await client.admin.status()).clock_ms, SystemClock().wall_ms())
+    deadline = _parse_time(take_text(arguments, "deadline"), "deadline", zone, now_ms)
+    start = _parse_time(take_text(arguments, "start"), "start", zone, now_ms)
     request = build_drain_request(
-        given.node_id,
-        deadline_ms=_parse_time(deadline, "deadline", zone, now_ms)
-        if deadline
-        else given.deadline_ms,
-        start_ms=_parse_time(start, "start", zone, now_ms) if start else given.start_ms,
-        duration=duration or (f"{given.duration_ms}ms" if given.duration_ms else None),
-        in_place=given.in_place,
+        node_id,
+        deadline_ms=deadline.at_ms,
+        start_ms=start.at_ms,
+        duration=duration or None,
+        in_place=False,
     )
-    return request, now_ms
+    replaced = find_replaced(node, request, now_ms)
+    preview: dict[str, object] = {
+        "deadline": deadline.describe(),
+        "start": start.describe(),
+        "duration_ms": request.duration_ms,
+        "replaced_deadline_ms": replaced.deadline_ms,
+        "replaced_windows": [
+            {"start_ms": each.start_ms, "end_ms": each.end_ms} for each in replaced.windows
+        ],
+    }
+    return _Plan(request, preview, node.allocations_count if node else 0)
 
 
-def _parse_time(text: str, field: str, zone: str, now_ms: int) -> int:
-    """Read a time as the CLI does, but in the browser's `zone` unless it names its own."""
+def _parse_time(typed: str, field: str, zone: str, now_ms: int) -> _Time:
+    """Read a time as the CLI does, but refuse one that is ambiguous or has passed."""
+    text = tidy(typed)
+    if not text:
+        return _Time()
     if _TIME_OF_DAY.fullmatch(text):
         problem = f"{quote(text)} is ambiguous without a date or a unit"
         raise InvalidRequest(field, problem, "use 30m, 18h or a date such as 2027-01-09 18:00")
     if text.lower() in DAYS_FROM_TODAY:
         today = datetime.fromtimestamp(now_ms // 1000, ZoneInfo(parse_zone(zone))).date()
         text = str(today + timedelta(days=DAYS_FROM_TODAY[text.lower()]))
+    if is_relative_time(text):
+        require_unit(_FROM_NOW.sub("", text), field)
+        at_ms = to_epoch_ms(text, field=field, now_ms=now_ms)
+        parsed = _Time(at_ms, at_ms - now_ms)
+    else:
+        parsed = _Time(_parse_fixed_time(text, field, zone))
+    if parsed.at_ms < now_ms:
+        at_once = "leave it empty to start now" if field == "start" else "type now"
+        raise InvalidRequest(field, "is in the past", f"use a later time, or {at_once}")
+    return parsed
+
+
+def _parse_fixed_time(text: str, field: str, zone: str) -> int:
+    """Read a date and time in the browser's `zone`, unless it names its own."""
     try:
-        to_epoch_ms(f"{text} UTC", field=field)
+        wall_ms = to_epoch_ms(f"{text} UTC", field=field)
     except InvalidRequest:
-        return to_epoch_ms(text, field=field, now_ms=now_ms)
-    return to_epoch_ms(f"{text} {zone}", field=field)
+        return to_epoch_ms(text, field=field)
+    at_ms = to_epoch_ms(f"{text} {zone}", field=field)
+    if is_bare_date(text) or _WITH_OFFSET.fullmatch(text):
+        return at_ms
+    offset = datetime.fromtimestamp(at_ms // 1000, ZoneInfo(parse_zone(zone))).utcoffset()
+    if offset != timedelta(milliseconds=wall_ms - at_ms):
+        problem = f"does not exist in {zone}, where the clocks go forward then"
+        raise InvalidRequest(field, problem, "use a time before or after the change")
+    return at_ms

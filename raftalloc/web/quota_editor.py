@@ -19,11 +19,14 @@ from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.model.removals import NONE
 from raftalloc.client.stubs import quotas
-from raftalloc.core.model.quantities import format_quantity
+from raftalloc.core.model.quantities import base_kind, format_quantity
 from raftalloc.core.model.quotas.periods import format_unit_seconds, is_token_kind
+from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.kinds import check_registered
+from raftalloc.values.text import quote
 from raftalloc.values.times import format_exact_duration
-from raftalloc.web.arguments import parse_message, take_text, take_texts
+from raftalloc.web.arguments import parse_message, require_unit, take_text, take_texts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -75,6 +78,8 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
 async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object]:
     """Return `(setting, before, after)` for each change, the new bounds that usage exceeds, and other notes."""
     request, before = await _prepare(client, arguments)
+    await _check_parent(client, request.nodes[0], before)
+    await _check_kinds(client, request.nodes[0])
     notes = await check_budget_names(client, request.nodes)
     if before is None:
         changes = [row[1:] for row in diff_quotas(request, {})]
@@ -85,6 +90,37 @@ async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object
         "warnings": [each for each in _find_excess(request.nodes[0], before) if each not in known],
         "notes": notes,
     }
+
+
+async def _check_parent(
+    client: Client, quota: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
+) -> None:
+    """Refuse a new parent that is unknown, or is below the quota, as the cluster would."""
+    if not quota.parent or (before is not None and quota.parent == before.parent):
+        return
+    listed = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
+    parents = {each.agent_type: each.parent for each in listed.quotas}
+    if quota.parent not in parents:
+        problem = f"no quota that you can see is named {quote(quota.parent)}"
+        raise InvalidRequest("parent", problem, "check the name, or create that quota first")
+    ancestor = quota.parent
+    while ancestor in parents:
+        if ancestor == quota.name:
+            problem = f"quota {quota.name} would be below itself"
+            raise InvalidRequest("parent", problem, "choose a quota outside its subtree")
+        ancestor = parents[ancestor]
+
+
+async def _check_kinds(client: Client, quota: quotas_pb2.QuotaNode) -> None:
+    """Refuse a custom kind that nothing has ever offered, as the cluster would."""
+    rules = quota.allowance
+    kinds = {*quota.limits, *(kind for key in _AMOUNT_KEYS for kind in getattr(rules, key))}
+    kinds.update(each.kind for each in (*rules.budgets, *rules.workflow_budgets))
+    custom = sorted(kind for kind in kinds if is_custom_kind(base_kind(kind)))
+    if custom:
+        registered = (await client.usage.utilization()).custom_kinds
+        for kind in custom:
+            check_registered(kind, registered, "kind")
 
 
 def _find_excess(quota: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> Iterator[str]:
@@ -163,6 +199,8 @@ def _parse_form(changes: dict[str, str]) -> dict[str, Any]:
     for path, typed in changes.items():
         key, _, kind = path.partition("/")
         text = typed.strip()
+        if key in _DURATION_KEYS.values():
+            require_unit(text, key)
         if not kind:
             scalars[key] = text or _DEFAULTS.get(key)
         elif key.endswith(

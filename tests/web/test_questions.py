@@ -491,14 +491,13 @@ def test_maintenance_is_booked_in_the_zone_that_the_form_names(site):
     main, dialog = site.visit("node", page, id="serviced"), page.get_by_role("dialog")
     expect(page.locator(".time-control")).to_contain_text("GMT+5:30")
     day = page.evaluate("new Date(Date.now() + 30 * 86_400_000).toISOString().slice(0, 10)")
-    for typed, booked in ((f"{day} 08:00", "08:00:00"), (f"{day}T08:00Z", "13:30:00")):
-        main.get_by_role("button", name="Maintenance").click()
-        expect(dialog).to_contain_text("GMT+5:30")
-        dialog.get_by_label("Start").fill(typed)
-        dialog.get_by_label("Duration").fill("1h")
-        dialog.get_by_role("button", name="Schedule").click()
-        expect(page.locator("#toast")).to_contain_text(f"{booked} GMT+5:30")
-        expect(fact(main, "Maintenance").last).to_contain_text(f"{booked} GMT+5:30")
+    main.get_by_role("button", name="Maintenance").click()
+    expect(dialog).to_contain_text(re.compile("Asia/(Kolkata|Calcutta)"))
+    dialog.get_by_label("Start").fill(f"{day}T08:00")
+    dialog.get_by_label("Duration").fill("1h")
+    dialog.get_by_role("button", name="Schedule").click()
+    expect(page.locator("#toast")).to_contain_text("08:00:00 GMT+5:30")
+    expect(fact(main, "Maintenance").last).to_contain_text("08:00:00 GMT+5:30")
     page.context.close()
 
 

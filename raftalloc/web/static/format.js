@@ -32,6 +32,8 @@ const TIME_WITH_YEAR = new Intl.DateTimeFormat("en-US", { year: "numeric", ...IN
 const TICK_TIME = new Intl.DateTimeFormat("en-US", CLOCK);
 const TICK_SECONDS = new Intl.DateTimeFormat("en-US", { ...CLOCK, second: "2-digit" });
 const TICK_DAY = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric" });
+// A command in backticks, or else a time that is a word of its own and so not part of a name.
+const COMMAND_OR_UTC = /`[^`]*`|(?<=^|[ (])(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)(?=$|[ ,;:)]|\.(?!\w))/g;
 
 export const ZONE = TIME.resolvedOptions().timeZone;
 /** Returns the short name of the browser's zone at a time, such as `GMT+5:30`. */
@@ -39,7 +41,11 @@ export const zoneName = (ms) => TIME.formatToParts(ms).find(({ type }) => type =
 
 const base = (kind) => kind.split(/[.:]/)[0];
 
-export const unit = (kind) => UNITS[base(kind)]?.[1] ?? "";
+/** Makes a unit such as `queries/s` agree with a number as it is shown. */
+const agree = (shown, name) => (shown === "1" ? name.replace(/^(core|GPU|connection|request|hour|token)s/, "$1").replace(/^queries/, "query") : name);
+
+/** Returns the name of a kind's unit, in the singular if `units` is shown as 1. */
+export const unit = (kind, units) => agree(units && amount(kind, units), UNITS[base(kind)]?.[1] ?? "");
 export const isBilled = (kind) => ["cost", "tokens"].includes(base(kind));
 export const compact = (value) => COMPACT.format(value);
 /** Keeps two significant digits of an amount below a cent, which one call often is. */
@@ -65,9 +71,10 @@ export const amount = (kind, units) => number(units / (UNITS[base(kind)]?.[0] ??
 /** Formats the unit-seconds of a budget as a number and its unit. */
 export function budget(kind, unitSeconds) {
   if (kind === "cost") return [money(unitSeconds / 1e9), ""];
-  if (isBilled(kind)) return [compact(unitSeconds), "tokens"];
+  if (isBilled(kind)) return [compact(unitSeconds), agree(compact(unitSeconds), "tokens")];
   const [seconds, name] = RATE_BUDGETS[base(kind)] ?? [3600, "hours"];
-  return [amount(kind, unitSeconds / seconds), name];
+  const shown = amount(kind, unitSeconds / seconds);
+  return [shown, agree(shown, name)];
 }
 
 export function sortKinds(kinds) {
@@ -112,6 +119,12 @@ export function capitalize(text) {
   const [first] = text.split(" ");
   return /^[a-z]+$/.test(first) && !Object.hasOwn(UNITS, first) ? first[0].toUpperCase() + text.slice(1) : text;
 }
+
+/** Converts the UTC times in a message from the cluster to the browser's zone. A command keeps its own. */
+export const localTimes = (message) => message.replace(COMMAND_OR_UTC, (text, utc) => (Date.parse(utc) ? time(Date.parse(utc)) : text));
+
+/** Words a message from the cluster as a sentence of the page. */
+export const prose = (message) => capitalize(localTimes(message));
 
 /** Returns whether any of the texts contains the search term, ignoring case. */
 export function matches(search, ...texts) {

@@ -1,6 +1,6 @@
 import { isScoped } from "../access.js";
 import { h } from "../dom.js";
-import { count, words } from "../format.js";
+import { count, localTimes, words } from "../format.js";
 import { url } from "../router.js";
 import { queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
@@ -28,7 +28,7 @@ export default {
       rows.length ? queueTable(rows, explanations, estimates) : q || shortage ? empty("No waiting request matches.") : emptyQueue("raftalloc submit cpu=4 --wait 1h"),
       pager(next_page_after),
       hasRange.includes(true) && h("p.footnote", RANGE_BASIS),
-      assumptions.length > 0 && hasRange.includes(false) && h("p.footnote", `Estimates without a range assume that ${assumptions.join("; ")}.`),
+      assumptions.length > 0 && hasRange.includes(false) && h("p.footnote", `Estimates without a range assume that ${localTimes(assumptions.join("; "))}.`),
     ];
     return {
       summary: summarize(queryAt("queue_settings").data),

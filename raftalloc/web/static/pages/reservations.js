@@ -86,27 +86,31 @@ function amounts({ resources: amountsByKind, template, nodes }) {
   return h("span.chips", resources(amountsByKind), basis && muted(basis));
 }
 
+function place({ owner }, showNode = nodeLink) {
+  const { template } = owner;
+  if (template) return h("span.nowrap", template.all_nodes ? "all nodes that match" : `any ${count(template.nodes, "node")}`);
+  if (owner.nodes.length > 1) return h("span.nowrap", count(owner.nodes.length, "node"));
+  const suppliers = [...new Set([owner.node_id, ...Object.values(owner.suppliers).sort()])].filter(Boolean);
+  return suppliers.length ? suppliers.map((id) => h("div", showNode(id))) : muted("–");
+}
+
+/** What the dialog that cancels a reservation says it holds. */
+const holdings = (row) => [["Resources", amounts(row.owner)], ["When", schedule(row)], ["Where", place(row, (id) => h("bdi", id))]];
+
 function reservationTable(rows, above) {
   const state = (row) => {
     const risky = row.windows.find(hasRisk);
     const cause = risky?.risk_reason || risky?.end_reason || unbooked(row)[0]?.code;
     return stacked(badge(row.owner.state), cause && badge(`at risk: ${cause}`, "bad"));
   };
-  const place = ({ owner }) => {
-    const { template } = owner;
-    if (template) return h("span.nowrap", template.all_nodes ? "all nodes that match" : `any ${count(template.nodes, "node")}`);
-    if (owner.nodes.length > 1) return h("span.nowrap", count(owner.nodes.length, "node"));
-    const suppliers = [...new Set([owner.node_id, ...Object.values(owner.suppliers).sort()])].filter(Boolean);
-    return suppliers.length ? suppliers.map((id) => h("div", nodeLink(id))) : muted("–");
-  };
   const columns = [
-    ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name))],
+    ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name)), "", ({ owner }) => owner.id],
     ["State", state],
     ["Workflow and quota", ({ owner }) => stacked(h("bdi.name", owner.workflow_id), !owner.maintenance && quotaLink(owner.agent_type))],
     ["Resources", ({ owner }) => amounts(owner)],
     ["When", schedule, "", ({ windows }) => windows[0]?.start_ms],
     ["Where", place],
-    ["", ({ owner }) => reservationAction(owner), "actions"],
+    ["", (row) => reservationAction(row.owner, holdings(row)), "actions"],
   ];
   return pagedTable(rows, ({ owner }) => owner.id, columns, above);
 }

@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
-import { DAY, matches, number } from "../format.js";
+import { DAY, count, matches, number, sum } from "../format.js";
 import { periodAt, query, queryAt } from "../store.js";
-import { empty, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
+import { empty, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { allocationTable, endedTable, rowKey, workflowLink } from "../widgets/requests.js";
 import { findAllocation, findRequest } from "./allocation.js";
 import { unstartedPanel } from "./allocations.js";
@@ -17,6 +17,7 @@ export default {
     const results = ["fleet", "pools", "limits", "reservations"].map((name) => queryAt(name));
     const [fleet, pools, limits, reservations] = results.map((result) => result.data);
     const quotas = queryAt("quotas", { with_implicit: true });
+    const models = queryAt("utilization");
     const providers = queryAt("nodes", { providers_only: true, page_size: 1000 });
     const held = queryAt("allocations", { search: q, page_size: RESULTS_MAX });
     const workflows = query("workflows", { ...periodAt(7 * DAY, "until_ms"), under: "" });
@@ -37,6 +38,7 @@ export default {
       names("Nodes", "fleet", fleet?.id, nodeLink),
       names("Providers", "fleet", providers.data?.nodes.map((node) => node.node_id), nodeLink),
       names("Pools", "fleet", pools?.pools.map((pool) => pool.spec.name), (pool) => link("fleet", { pool }, pool)),
+      gpuModels(q, fleet?.gpus ?? [], models.data?.gpu_models ?? []),
       names("Quotas", "quotas", quotas.data?.quotas.map((quota) => quota.agent_type), quotaLink),
       names("Workflows", "workflows", workflows.data?.rows.map(({ name }) => name), workflowLink),
       names("API callers", "cost", callers.data?.groups.map(({ name }) => name), (agent) => link("cost", { agent, by: "model" }, agent), { by: "agent" }),
@@ -46,8 +48,21 @@ export default {
       ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(ended.data.rows.slice(0, RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
       unstartedPanel("Never ran, in the last day", unstarted.data),
     ];
-    const isLoading = [...results, quotas, providers, held, lookup, requestLookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);
+    const isLoading = [...results, quotas, models, providers, held, lookup, requestLookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);
     const nothing = isLoading ? loaded({}) : empty("Nothing that you can see matches.");
     return { title: `Search: ${q}`, content: panels.some(Boolean) ? panels : panel("", nothing) };
   },
 };
+
+/** `totals` are the GPUs of the nodes that the user sees. Any other model of `known` leads to the Try page. */
+function gpuModels(search, totals, known) {
+  const byModel = Map.groupBy(totals, ({ model }) => model.toLowerCase());
+  const inFleet = (parts) => {
+    const all = sum(parts, (part) => part.allocated + part.reserved + part.out_of_service + part.free);
+    const pool = parts.every((part) => part.pool === parts[0].pool) && parts[0].pool;
+    return h("span", link("fleet", { pool }, parts[0].model), muted(` ${number(sum(parts, (part) => part.free))} of ${count(all, "GPU")} free`));
+  };
+  const entry = (model) => (byModel.has(model) ? inFleet(byModel.get(model)) : link("try", { gpu: 1, gpu_models: model }, model));
+  const hits = [...new Set([...byModel.keys(), ...known.map((model) => model.toLowerCase())])].filter((model) => matches(search, model));
+  return hits.length > 0 && panel("GPU models", h("div.links", hits.sort().map(entry)));
+}

@@ -117,8 +117,8 @@ export function tokenTable(groups, cost, by, search) {
     figure("Requests", requests),
     figure("Failed", (row) => row.failed),
     ...Object.entries(DIMENSIONS).map(([title, names]) => figure(title, (row) => sum(names, (name) => row.counts[name] ?? 0))),
-    ["Tokens", (row) => h("strong", number(row.tokens)), "number"],
+    ["Tokens", (row) => h("strong", number(row.tokens)), "number", (row) => row.tokens],
     figure("Of which estimated", (row) => row.estimated),
-    cost && ["Cost", price, "number"],
+    cost && ["Cost", price, "number", (row) => costOf(row)?.api],
   ]);
 }

@@ -1,12 +1,12 @@
 // The buttons that change the cluster. The cluster enforces roles; a disabled button only says so sooner.
 
 import { h } from "../dom.js";
-import { ZONE, count, relative, time, zoneName } from "../format.js";
+import { ZONE, count, duration, number, relative, time } from "../format.js";
 import { route } from "../router.js";
 import { query } from "../store.js";
 import { confirmAction } from "./dialog.js";
 import { field, select, textInput } from "./inputs.js";
-import { resources } from "./layout.js";
+import { facts, resources } from "./layout.js";
 
 /** Returns the reason that the user cannot act, or an empty string. */
 export function obstacle(permission, scope = {}) {
@@ -28,36 +28,54 @@ const graceField = field("Grace period", h("select", { name: "grace_ms" }, GRACE
 
 const instant = (ms) => `${time(ms)} (${relative(ms)})`;
 const atOnce = (subject) => h("strong", `${subject} at once, at ${time(Date.now())}.`);
-const zoneHint = () => `A date is in your time zone, ${ZONE} (${zoneName(Date.now())}). End the time with Z for UTC.`;
+const named = (text) => text && h("bdi", text);
 
-const DRAIN_PREVIEW = {
-  action: "preview_drain",
-  toArgs: ({ deadline_ms, start_ms, duration_ms }) => ({ deadline_ms, start_ms, duration_ms }),
-};
+/** Says whose work a dialog would end. */
+const ownerFacts = ({ principal, agent_type, agent_id, workflow_id }) => [
+  ["Owner", named(principal)],
+  ["Quota", named(agent_type)],
+  ["Agent", named(agent_id)],
+  ["Workflow", named(workflow_id)],
+];
+
+// A previewed time has a fixed `at_ms`, or a `delay_ms` that counts from the confirmation.
+const DRAIN_PREVIEW = { action: "preview_drain", expiry: ({ deadline, start }) => (deadline ?? start)?.at_ms ?? Infinity };
 
 /** Names the deadline and the maintenance windows that a drain replaces. */
-function replaced({ deadline_ms, replaced_deadline_ms, replaced_windows }) {
+function replaced({ deadline, replaced_deadline_ms, replaced_windows }) {
   const windows = replaced_windows.map((each) => ` This replaces the maintenance from ${time(each.start_ms)} to ${time(each.end_ms)}.`);
-  const deadline = replaced_deadline_ms ? ` This ${deadline_ms ? "replaces" : "removes"} the deadline ${time(replaced_deadline_ms)}.` : "";
-  return deadline + windows.join("");
+  const earlier = replaced_deadline_ms ? ` This ${deadline ? "replaces" : "removes"} the deadline ${time(replaced_deadline_ms)}.` : "";
+  return earlier + windows.join("");
 }
 
-function drainEffect(drain) {
-  const ending = drain.deadline_ms ? `Allocations that remain end at ${instant(drain.deadline_ms)}.` : "There is no deadline, so no allocation is ended.";
-  return [h("strong", ending), replaced(drain)];
+function drainEnding(deadline) {
+  if (!deadline) return "There is no deadline, so no allocation is ended.";
+  if (deadline.at_ms) return `Allocations that remain end at ${instant(deadline.at_ms)}.`;
+  if (!deadline.delay_ms) return "Its allocations end as soon as you confirm, without time to move.";
+  return `Allocations that remain end ${duration(deadline.delay_ms)} after you confirm, at about ${time(Date.now() + deadline.delay_ms)}.`;
+}
+
+function drainResult(node_id, result) {
+  const { moving_count, staying_count, ended_count, deadline_ms } = result;
+  const counts = `${number(moving_count)} moving, ${number(staying_count)} staying, ${number(ended_count)} ended`;
+  const ending = deadline_ms && moving_count + staying_count ? ` Allocations that remain end at ${time(deadline_ms)}.` : "";
+  return `${node_id} is draining: ${counts}.${ending}${replaced(result)}`;
 }
 
 function maintenanceEffect(drain, graceMs) {
+  const startMs = drain.start?.at_ms ?? Date.now();
   // Even a window that starts sooner leaves them the grace period.
-  const ending = `Allocations that remain end at ${instant(Math.max(drain.start_ms, Date.now() + graceMs))}.`;
-  return [h("strong", ending), `The window lasts from ${time(drain.start_ms)} to ${time(drain.start_ms + drain.duration_ms)}.`, replaced(drain)];
+  const ending = `Allocations that remain end at ${instant(Math.max(startMs, Date.now() + graceMs))}.`;
+  const span = drain.start ? `lasts from ${time(startMs)} to ${time(startMs + drain.duration_ms)}` : `starts when you confirm, and lasts ${duration(drain.duration_ms)}`;
+  return [h("strong", ending), `The window ${span}.`, replaced(drain)];
 }
 
 const gracePeriod = () => query("queue_settings").data?.settings.grace_ms ?? 0;
 
 export function nodeActions(node) {
   const { node_id } = node;
-  const reason = obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
+  // Without a quota, a role for one quota would count, although it covers no node.
+  const reason = obstacle("manage_nodes", { quota: "root", pool: node.attributes.pool ?? "" });
   const graceMs = gracePeriod();
   const isStopped = node.state === "CORDONED" || node.state === "DRAINING";
   return [
@@ -81,11 +99,11 @@ export function nodeActions(node) {
     confirmButton("Drain", reason, {
       title: `Drain ${node_id}?`,
       body: [
-        h("p", `The node is cordoned, and its ${count(node.allocations_count, "allocation")} move to other nodes where they fit.`),
+        h("p", `The node is cordoned, and its work moves to other nodes where it fits. It has ${count(node.allocations_count, "allocation")}.`),
         field(
           "Deadline",
           textInput({ name: "deadline", placeholder: "such as 30m or 2027-01-09 18:00" }),
-          `Without one, the drain waits for the holders. ${zoneHint()}`,
+          `Without one, the drain waits for the holders. A date is in your time zone, ${ZONE}. End the time with Z for UTC.`,
         ),
       ],
       verb: "Drain",
@@ -93,18 +111,14 @@ export function nodeActions(node) {
       action: "drain",
       args: { node_id, zone: ZONE },
       preview: DRAIN_PREVIEW,
-      effect: drainEffect,
-      done: (result) => `${node_id} is draining: ${result.moving_count} moving, ${result.staying_count} staying${result.deadline_ms ? ` until ${time(result.deadline_ms)}` : ""}.${replaced(result)}`,
+      effect: (drain) => [h("strong", drainEnding(drain.deadline)), replaced(drain)],
+      done: (result) => drainResult(node_id, result),
     }),
     confirmButton("Maintenance", reason, {
       title: `Schedule maintenance of ${node_id}?`,
       body: [
         h("p", "Until the start, the node runs work that ends in time. The rest is migrated or preempted, and the node returns afterwards."),
-        field(
-          "Start",
-          textInput({ name: "start", required: true, placeholder: "such as +2h or 2027-01-09 08:00" }),
-          zoneHint(),
-        ),
+        field("Start", h("input", { type: "datetime-local", name: "start" }), `In your time zone, ${ZONE}. Leave it empty to start now.`),
         field("Duration", textInput({ name: "duration", required: true, placeholder: "such as 4h" })),
       ],
       verb: "Schedule",
@@ -112,7 +126,7 @@ export function nodeActions(node) {
       args: { node_id, zone: ZONE },
       preview: DRAIN_PREVIEW,
       effect: (drain) => maintenanceEffect(drain, graceMs),
-      done: (result) => `Maintenance of ${node_id} from ${time(result.start_ms)} is booked as reservation ${result.reservation_id}.${replaced(result)}`,
+      done: (result) => `Maintenance of ${node_id} from ${result.start_ms ? time(result.start_ms) : "now"} is booked as reservation ${result.reservation_id}.${replaced(result)}`,
     }),
   ];
 }
@@ -121,7 +135,8 @@ export function nodeActions(node) {
 export function allocationAction(allocation) {
   const { id, request_id, agent_id, agent_type, state } = allocation;
   if (state === "ENDED") return "";
-  const holding = h("p", h("bdi", agent_id), " ", resources(allocation.resources));
+  const members = allocation.waiting_count > 1 && ` for each of ${count(allocation.waiting_count, "member")}`;
+  const holding = facts([...ownerFacts(allocation), ["Resources", [resources(allocation.resources), members]], ["Node", named(allocation.node_id)]]);
   const asOperator = () => obstacle("terminate", { quota: agent_type });
   if (state !== "WAITING") {
     return confirmButton("End", asOperator(), {
@@ -179,16 +194,20 @@ export function priorityAction({ request_id, agent_type, principal, priority, st
   });
 }
 
-export function reservationAction({ id, principal, agent_type, maintenance, state, end_ms }) {
+/** Cancels a reservation. `holdings` are the facts about what it holds. */
+export function reservationAction(reservation, holdings) {
+  const { id, name, principal, agent_type, maintenance, state, start_ms, end_ms } = reservation;
+  const owner = ownerFacts(maintenance ? { principal } : reservation);
   const graceMs = gracePeriod();
   const drawsEnd = () => Math.min(Date.now() + graceMs, end_ms || Infinity);
-  const mayHaveDraws = !maintenance && ["OPEN", "RECURRING"].includes(state);
+  // A booked window can open while the dialog is shown.
+  const mayHaveDraws = () => !maintenance && (["OPEN", "RECURRING"].includes(state) || (state === "BOOKED" && start_ms <= Date.now()));
   const isOwn = query("identity").data?.principal === principal;
   const reason = isOwn ? obstacle("reserve") : obstacle("terminate", { quota: agent_type });
   return confirmButton("Cancel", reason, {
     title: `Cancel reservation ${id}?`,
-    body: [h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up."), !isOwn && reasonField],
-    effect: mayHaveDraws && (() => [h("strong", `Allocations that named it end by ${instant(drawsEnd())}.`), "Your own without a lease end at once."]),
+    body: [facts([["Name", named(name)], ...owner, ...holdings]), h("p", maintenance ? "The node stays in service, or returns to it." : "All its windows are given up."), !isOwn && reasonField],
+    effect: () => mayHaveDraws() && [h("strong", `Allocations that named it end by ${instant(drawsEnd())}.`), "Your own without a lease end at once."],
     verb: "Cancel reservation",
     danger: true,
     action: isOwn ? "cancel_reservation" : "terminate",

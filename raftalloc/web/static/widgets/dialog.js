@@ -62,24 +62,25 @@ export async function perform(action, args, describe) {
  * Asks for confirmation, then sends `args` and the values of the fields in `body`.
  *
  * `effect` says, given those values, what will happen and when, and is redrawn as time passes. With `preview`, the server
- * first resolves the fields: `preview.action` answers, `effect` shows the answer, and `preview.toArgs`
- * picks from it what is sent in their place.
+ * first resolves the fields: `preview.action` answers, and `effect` shows the answer until the time `preview.expiry(answer)`.
+ * The answer is sent along as `previewed`, so that the server can refuse to do anything else.
  */
 export function confirmAction({ title, body, verb, action, args, done, effect, preview, danger = false }) {
   const draw = openDialog(title);
   const opening = openings;
   let [isBusy, error, resolved, edits] = [false, null, null, 0];
+  const isOpen = () => dialog.open && opening === openings;
   const isReady = () => !isBusy && (!preview || Boolean(resolved));
 
-  const resolve = async () => {
+  const resolve = async (failure = null) => {
     const edit = ++edits;
     const form = dialog.querySelector("form");
-    [resolved, error] = [null, null];
+    [resolved, error] = [null, failure];
     show();
     if (!form.checkValidity()) return;
     const reply = await call(`action/${preview.action}`, { ...args, ...formValues(form) });
     if (edit !== edits) return;
-    [resolved, error] = [reply.data, reply.error];
+    [resolved, error] = [reply.data, reply.error ?? failure];
     show();
   };
 
@@ -87,22 +88,28 @@ export function confirmAction({ title, body, verb, action, args, done, effect, p
     if (!isReady()) return;
     [isBusy, error] = [true, null];
     show();
-    error = await perform(action, { ...args, ...(preview ? preview.toArgs(resolved) : values) }, done);
+    error = await perform(action, { ...args, ...values, ...(preview && { previewed: resolved }) }, done);
     isBusy = false;
-    show();
+    if (error && preview && isOpen()) resolve(error);
+    else show();
   };
 
   const show = () => {
     const confirm = h("button", { class: danger ? "danger" : "primary", disabled: !isReady() }, verb);
     const form = dialog.querySelector("form");
     const inputs = preview ? resolved : form ? formValues(form) : {};
-    const outcome = effect && inputs && h("div.verdict.warn.effect", effect(inputs));
-    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview ? resolve : effect && show);
+    const expected = effect && inputs && effect(inputs);
+    const outcome = expected && h("div.verdict.warn.effect", expected);
+    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview ? () => resolve() : effect && show);
   };
 
   show();
   if (preview) resolve();
   if (effect) {
-    const timer = setInterval(() => (dialog.open && opening === openings ? show() : clearInterval(timer)), TICK_MS);
+    const timer = setInterval(() => {
+      if (!isOpen()) clearInterval(timer);
+      else if (resolved && !isBusy && preview.expiry(resolved) < Date.now()) resolve();
+      else show();
+    }, TICK_MS);
   }
 }

@@ -2,7 +2,7 @@
 
 import { mayRun } from "../access.js";
 import { h } from "../dom.js";
-import { amount, capitalize, duration, percent, relative, sortKinds, sum, time, unit, words } from "../format.js";
+import { amount, duration, localTimes, percent, prose, relative, sortKinds, sum, time, unit, words } from "../format.js";
 import { route, url } from "../router.js";
 import { table } from "./table.js";
 
@@ -33,7 +33,7 @@ export function loaded(result, view) {
 }
 
 export function problem({ field, message, remedy }) {
-  const text = field ? `${field}: ${message}` : capitalize(message);
+  const text = field ? `${field}: ${localTimes(message)}` : prose(message);
   return h("div.problem", { role: "alert" }, h("strong", text), remedy && h("p", sentence(remedy)));
 }
 
@@ -43,7 +43,7 @@ export function empty(message, command) {
 }
 
 /** Shows a message from the cluster, in which backticks mark commands. */
-export const sentence = (text) => capitalize(text).split("`").map((part, position) => (position % 2 ? h("code", part) : part));
+export const sentence = (text) => prose(text).split("`").map((part, position) => (position % 2 ? h("code", part) : part));
 
 export const notes = (texts) => texts.map((text) => h("p.note", sentence(text)));
 

@@ -4,7 +4,7 @@ import { call } from "../api.js";
 import { h } from "../dom.js";
 import { isBilled, sortKinds, unit } from "../format.js";
 import { closeButton, openDialog, perform } from "./dialog.js";
-import { field, select, textInput } from "./inputs.js";
+import { field, formValues, select, textInput } from "./inputs.js";
 import { muted, problem } from "./layout.js";
 import { fixedTable } from "./table.js";
 
@@ -32,17 +32,28 @@ export function createQuota(parent, offered) {
 function openForm(title, form, offered, existing) {
   const draw = openDialog(title, "wide");
   const configured = Object.keys(form).flatMap((key) => key.match(/\/(.*)/)?.[1] ?? []);
-  const all = sortKinds(["cpu", "memory", "cost", "tokens", ...offered, ...configured]);
-  const kinds = [...all.filter((kind) => !isBilled(kind)), ...all.filter(isBilled)];
+  const listed = ["cpu", "memory", "cost", "tokens", ...offered, ...configured];
 
   const toArguments = ({ name, ...values }) => {
     const changes = Object.fromEntries(Object.entries(values).filter(([key, text]) => text.trim() !== (form[key] ?? "")));
     return existing ? { ...existing, changes } : { name: name.trim(), create: true, changes: { ...changes, parent: values.parent } };
   };
 
+  const addKind = (input) => {
+    const typed = input.value.trim();
+    if (!typed) return input.focus();
+    const kind = listed.find((each) => each.toLowerCase() === typed.toLowerCase()) ?? typed;
+    listed.push(kind);
+    input.value = "";
+    showForm(formValues(input.form));
+    [...input.form.elements].find(({ name }) => name.endsWith(`/${kind}`)).focus();
+  };
+
   const showForm = (values, error) => {
+    const all = sortKinds(listed);
+    const kinds = [...all.filter((kind) => !isBilled(kind)), ...all.filter(isBilled)];
     const buttons = [closeButton("Discard"), h("button.primary", { key: "review" }, "Review changes")];
-    draw([fields(existing?.name, kinds, values), error && problem(error)], buttons, async (typed) => {
+    draw([fields(existing?.name, kinds, values, addKind), error && problem(error)], buttons, async (typed) => {
       const reply = await call("action/preview_quota", toArguments(typed));
       if (reply.data?.changes.length) showDiff(typed, reply.data, false);
       else showForm(typed, reply.error ?? { message: "nothing has changed" });
@@ -65,7 +76,21 @@ function openForm(title, form, offered, existing) {
   showForm(form);
 }
 
-function fields(name, kinds, values) {
+/** Adds a row for a kind that the fleet does not offer yet. */
+function kindAdder(addKind) {
+  const onkeydown = (event) => {
+    if (event.key !== "Enter") return;
+    event.preventDefault();
+    addKind(event.target);
+  };
+  return h(
+    "div.inline-field",
+    textInput({ "aria-label": "Another kind", placeholder: "such as gpu or gpu:H100", onkeydown }),
+    h("button", { type: "button", onclick: ({ target }) => addKind(target.previousSibling) }, "Add kind"),
+  );
+}
+
+function fields(name, kinds, values, addKind) {
   const input = (key, props) => textInput({ name: key, value: values[key], ...props });
   const applies = (key, kind) => (key.endsWith("budgets") ? !kind.startsWith("gpu:") : !isBilled(kind));
   const column = ([key, title]) => [title, (kind) => applies(key, kind) && input(`${key}/${kind}`, { "aria-label": `${title} of ${kind}` })];
@@ -74,6 +99,7 @@ function fields(name, kinds, values) {
     { key: "form" },
     !name && field("Name", input("name", { required: true }), "The agent type or team that it applies to."),
     fixedTable(kinds, (kind) => kind, [["Kind", (kind) => [h("strong", kind), " ", muted(unit(kind))]], ...COLUMNS.map(column)]),
+    kindAdder(addKind),
     h("p.hint", "An empty field sets no limit. Amounts can have units, such as 512Mi. A budget looks like 100h/month or 50000/day; a workflow's needs no period."),
     h(
       "div.fields",

@@ -2,7 +2,7 @@
 
 import { whoCan } from "../access.js";
 import { h } from "../dom.js";
-import { MINUTE, capitalize, count, duration, number, time, words } from "../format.js";
+import { MINUTE, count, duration, localTimes, number, prose, time, words } from "../format.js";
 import { now, route } from "../router.js";
 import { allocationAction } from "./actions.js";
 import { filterChip } from "./inputs.js";
@@ -122,7 +122,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
     ["Quota", (row) => quotaLink(row.agent_type)],
     ["Resources", demand],
     !ofNode && ["Node", (row) => nodeLink(row.node_id) || muted("–")],
-    allocations.some(gpuIdle) && ["GPUs idle", gpuIdle],
+    allocations.some(gpuIdle) && ["GPUs idle", gpuIdle, "number", (row) => (gpuIdle(row) ? row.gpu_idle_ms : null)],
     ["Started", (row) => moment(row.granted_ms)],
     ["Ends", end],
     ["", allocationAction, "actions"],
@@ -141,7 +141,7 @@ export function estimatedStart(estimate) {
   if (likely?.median_ms) return stacked(h("strong", upcoming(likely.median_ms)), h("span.range", likelyRange(likely)));
   if (start_ms) return h("strong", upcoming(start_ms));
   const { unknown, message } = likely && likely.unknown !== "NO_HISTORY" ? likely : estimate;
-  return h("span.muted", { title: message }, UNKNOWN_STARTS[unknown] ?? words(unknown));
+  return h("span.muted", { title: localTimes(message) }, UNKNOWN_STARTS[unknown] ?? words(unknown));
 }
 
 function likelyRange({ earliest_ms, latest_ms }) {
@@ -159,9 +159,9 @@ function estimateView({ likely, start_ms, unknown, message, assumptions }) {
   if (!hasRange && !start_ms && [unknown, likely?.unknown].includes("NOT_READY")) return h("p", "Being estimated…");
   return [
     hasRange && [h("p", "Around ", fullTime(Math.max(likely.median_ms, now())), ", ", h("span.range", likelyRange(likely))), h("p.hint", RANGE_BASIS)],
-    start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(Math.max(start_ms, now()))), h("p.hint", `Assuming ${assumptions.join("; ")}.`)],
+    start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(Math.max(start_ms, now()))), h("p.hint", localTimes(`Assuming ${assumptions.join("; ")}.`))],
     start_ms > 0 && likely?.unknown === "NOT_READY" && h("p.hint", "The likely range is not ready yet."),
-    !hasRange && !start_ms && h("p", `Unknown: ${[...new Set([message, likely?.message])].filter(Boolean).join("; ")}`),
+    !hasRange && !start_ms && h("p", localTimes(`Unknown: ${[...new Set([message, likely?.message])].filter(Boolean).join("; ")}`)),
   ];
 }
 
@@ -188,17 +188,17 @@ export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }
   if (sets.length && lacking.length) sentences.push(`the nodes that it may use have too little free ${BOTH.format(new Set(lacking))}`);
   if (possible_deadlock && !deadlock_unlikely) sentences.push(possible_deadlock);
   const context = blockers.filter(({ code }) => !sets.length || CONTEXT_CODES.includes(code));
-  return [...new Set([...sentences, ...context.map(describe)])].map(capitalize);
+  return [...new Set([...sentences, ...context.map(describe)])].map(prose);
 }
 
 /** Returns the main cause of a wait, without any advice. */
 export function mainReason(explanation) {
   const { blockers, filtered, feasible_count, possible_deadlock, deadlock_unlikely } = explanation;
-  if (possible_deadlock && !deadlock_unlikely) return capitalize(possible_deadlock.split(";")[0]);
+  if (possible_deadlock && !deadlock_unlikely) return prose(possible_deadlock.split(";")[0]);
   const [first = "It fits, and waits for its turn"] = reasons(explanation);
   const unready = blockers.find(({ code, alternative }) => code === "NODE_NOT_READY" && !alternative);
   if (!unready) return first;
-  const { subject, rule } = unready;
+  const [subject, rule] = [unready.subject, localTimes(unready.rule)];
   const hasFullNode = Object.entries(filtered).some(([filter, nodes]) => nodes && /^(capacity|device|reserved)/.test(filter));
   if (feasible_count || hasFullNode || !filtered.state) return `${first}; ${subject} is ${rule}`;
   return filtered.state === 1 ? `Its only node, ${subject}, is ${rule}` : `None of its nodes is ready: ${subject} is ${rule}`;
@@ -237,11 +237,11 @@ export function explanationView(explanation) {
       chosen_node_id && h("span", `${members_count > 0 ? "The first member" : "It"} would be placed on `, nodeLink(chosen_node_id), "."),
       reservation_id > 0 && h("span", `It would draw from reservation ${reservation_id}.`),
       imposed_end_ms > 0 && h("span", "A reservation would end it at ", fullTime(imposed_end_ms), "."),
-      never && h("span", capitalize(never.message)),
+      never && h("span", prose(never.message)),
     ),
     causes.length > 0 && section(startsInPart ? "Why the others wait" : "Why it waits", list(causes)),
     steps.length > 0 && section("Smallest change that would admit it", h("div.remedy", list(steps))),
-    rivals.length > 0 && h("p.hint.caveat", `Caveat: ${rivals.join("; ")}.`),
+    rivals.length > 0 && h("p.hint.caveat", localTimes(`Caveat: ${rivals.join("; ")}.`)),
     estimate && section("Estimated start", estimateView(estimate)),
     explanation.shortages.map((each) => h("div", shortageLine(each), holderTable(each))),
     nodes && section("Nodes", nodes),

@@ -1,7 +1,7 @@
 // One line for each shortage, which the cluster words.
 
 import { h } from "../dom.js";
-import { amount, count, unit } from "../format.js";
+import { amount, count, localTimes, unit } from "../format.js";
 import { url } from "../router.js";
 import { queryAt } from "../store.js";
 import { link, moment, muted } from "./layout.js";
@@ -11,7 +11,7 @@ export const queryShortages = (filters) => queryAt("shortages", { with_shortages
 
 export function shortageLine({ id, subject, message, waiting_count }) {
   const details = waiting_count > 0 && h("a", { href: url("queue", { shortage: id }) }, "Holders and waiters");
-  return h("p.note.shortage", h("span", h("strong", h("bdi", subject)), message.slice(subject.length)), details);
+  return h("p.note.shortage", h("span", h("strong", h("bdi", subject)), localTimes(message.slice(subject.length))), details);
 }
 
 export function shortageNotices() {
@@ -24,7 +24,7 @@ export function holderTable({ kind, holders }) {
   if (!holders?.agents.length) return null;
   return table(holders.agents, (row) => row.agent_id, [
     ["Largest holders", ({ agent_id }) => link("allocations", { agent_id, state: "live" }, agent_id)],
-    ["Holds", (row) => (kind ? `${amount(kind, row.amount)} ${unit(kind)}` : count(row.amount, "allocation")), "number"],
+    ["Holds", (row) => (kind ? `${amount(kind, row.amount)} ${unit(kind, row.amount)}` : count(row.amount, "allocation")), "number", (row) => row.amount],
     ["Since", (row) => h("a", { href: url("allocation", { id: row.allocation_id }) }, moment(row.granted_ms)), "number"],
   ]);
 }

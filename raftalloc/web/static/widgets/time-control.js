@@ -41,7 +41,11 @@ export function timeControl() {
       "aria-label": "Show the state at this time",
       value: toLocal(route.at || shownNow),
       onfocus: () => (isEditing = true),
-      onblur: () => (isEditing = false),
+      onblur: ({ target }) => {
+        isEditing = false;
+        // A time in the future is not applied, so the field must not keep it.
+        target.value = toLocal(route.at || shownNow);
+      },
       onchange: ({ target }) => {
         const ms = new Date(target.value).getTime();
         if (ms > 0 && ms < Date.now()) show(ms);
