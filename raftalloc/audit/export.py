@@ -98,6 +98,7 @@ def describe_filter(wanted: RecordFilter) -> Body:
         "principal": wanted.principal,
         "kinds": sorted(wanted.kinds),
         "name": wanted.name,
+        **({"name_contains": wanted.name_contains} if wanted.name_contains else {}),
         **({"excluded_events": sorted(wanted.excluded_events)} if wanted.excluded_events else {}),
     }
 

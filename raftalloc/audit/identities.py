@@ -28,7 +28,7 @@ def _identify_budget(budget: Value) -> Identity:
     if length_ms := budget.get("length_ms"):
         period = format_exact_duration(length_ms)
     else:
-        period = str(budget.get("period", "month")).lower()  # A value omits the default.
+        period = str(budget["period"]).lower()
     return f"{budget['kind']}/{period}", ("kind", "period", "length_ms")
 
 

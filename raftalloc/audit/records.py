@@ -20,7 +20,7 @@ from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, previous_values
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.cluster.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
-from raftalloc.core.model.commands import Origin
+from raftalloc.core.model.commands import Origin, Terminate
 from raftalloc.core.model.events import Refused, Renewed, ReservationEnded, ReservationMade
 
 if TYPE_CHECKING:
@@ -69,15 +69,20 @@ class RecordFilter:
     kinds: frozenset[str] = catalog.DEFAULT_KINDS
     name: str = ""
     excluded_events: frozenset[str] = frozenset()
+    name_contains: str = ""
 
     @classmethod
     def from_message(cls, message: audit_pb2.AuditFilter) -> RecordFilter:
         """Convert a valid message."""
         kinds = frozenset(catalog.KINDS if catalog.ALL in message.kinds else message.kinds)
-        times = message.since_ms, message.until_ms
-        excluded = frozenset(message.excluded_events)
         return cls(
-            *times, message.principal, kinds or catalog.DEFAULT_KINDS, message.name, excluded
+            message.since_ms,
+            message.until_ms,
+            message.principal,
+            kinds or catalog.DEFAULT_KINDS,
+            message.name,
+            frozenset(message.excluded_events),
+            message.name_contains,
         )
 
     @cached_property
@@ -98,6 +103,11 @@ class RecordFilter:
         """Return whether a time is in the range."""
         return self.since_ms <= at_ms and not 0 < self.until_ms <= at_ms
 
+    def covers_names(self, names: Sequence[str]) -> bool:
+        """Return whether an object that has these names matches."""
+        part = self.name_contains.lower()
+        return self.name in ("", *names) and any(part in name.lower() for name in names)
+
     def may_match(self, block: entries.Block) -> bool:
         """Rule out most blocks without decoding their commands or events."""
         if not self.covers_time(block.at_ms):
@@ -108,6 +118,12 @@ class RecordFilter:
             needle = b"" if text == _DEFAULT_PRINCIPAL else text.encode()
             if needle not in block.events and needle not in block.entry:
                 return False
+        for part in self.name_contains.lower().split("/"):
+            # Bytes have a lower case only for ASCII.
+            if part and part.isascii() and not part.isdecimal():
+                needle = part.encode()
+                if needle not in block.events.lower() and needle not in block.entry.lower():
+                    return False
         return not self.type_ids.isdisjoint(entries.event_type_ids(block.events))
 
 
@@ -142,7 +158,7 @@ def block_records(
             isinstance(event, ReservationEnded) and action in _CANCELLING_COMMANDS
         )
         name = commands.target(cause) if is_by_request else _name(event)
-        if wanted.name not in ("", name, *_reservation_ids(event, previous.get(sequence))):
+        if not wanted.covers_names((name, *_reservation_ids(event, previous.get(sequence)))):
             yield None
             continue
         yield AuditRecord(
@@ -155,7 +171,7 @@ def block_records(
             kind,
             name,
             outcome,
-            *_change(event, previous.get(sequence), principal),
+            *_change(event, previous.get(sequence), principal, commands.remarks(event, cause)),
         )
 
 
@@ -199,6 +215,14 @@ class _Commands:
         """Return the name of the object that a command refers to."""
         command = None if cause == SETTLED else self._envelopes[cause].command
         return str(next(filter(None, (getattr(command, name, "") for name in _TARGET_FIELDS)), ""))
+
+    def remarks(self, event: Event, cause: int) -> Value:
+        """Return the fields that a record takes from its command, because its event lacks them."""
+        if isinstance(event, ReservationEnded) and cause != SETTLED:
+            command = self._envelopes[cause].command
+            if isinstance(command, Terminate):
+                return {"operator_reason": command.reason}
+        return {}
 
 
 def _strings(columns: RecordColumns, name: str) -> list[str]:
@@ -282,10 +306,10 @@ def _reservation_ids(event: Event, before: Event | None) -> list[str]:
     return [str(each) for each in ids if each]
 
 
-def _change(event: Event, before: Event | None, actor: str) -> tuple[str, str, str]:
+def _change(event: Event, before: Event | None, actor: str, remarks: Value) -> tuple[str, str, str]:
     """Return the summary, the new value and the previous value."""
     treatment = TREATMENTS[type(event)]
-    value = to_value(event)
+    value = to_value(event) | remarks
     hidden = treatment.name_fields
     previous = None
     if value.get("principal") == actor and treatment.kind != "access":

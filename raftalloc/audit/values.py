@@ -65,7 +65,7 @@ def _converter(type_name: str, name: str, annotation: str) -> Callable[[Any], An
 
 
 def _nested(value: Any) -> Any:
-    """Convert a nested record or tuple. A record's default settings are left out."""
+    """Convert a nested record or tuple. A record's default settings are left out, except a period."""
     if isinstance(value, tuple):
         return [_nested(item) for item in value]
     if not is_dataclass(value):
@@ -73,6 +73,7 @@ def _nested(value: Any) -> Any:
     defaults = {
         field.name for field in fields(value) if getattr(value, field.name) == field.default
     }
+    defaults.discard("period")  # A budget's amount means nothing without it.
     return {name: item for name, item in to_value(value).items() if name not in defaults}
 
 

@@ -228,18 +228,21 @@ def _allocations(
         )
         for row in rows
     }
+    terminations = {(each.index, each.subject) for each, _ in events if each.type == "Terminated"}
     for event, detail in events:
         if not (work := by_id.get(event.subject)):
             continue
         if event.type == "Preempting":
             work.notice_ms = work.notice_ms or event.at_ms
-            work.detail = f"preempted for {detail['preemptor']}" * (detail["preemptor"] > 0)
+            if (event.index, event.subject) not in terminations:  # Those have given the reason.
+                work.detail = f"preempted for {detail['preemptor']}" * (detail["preemptor"] > 0)
         elif event.type in ("Spared", "Stayed"):
             work.notice_ms = 0
             work.detail = ""
         elif event.type == "Migrating":
             work.detail = f"replaced by {detail['replacement']}"
-        elif event.type == "Terminated" and work.state == "TERMINATED":
+        elif event.type == "Terminated" and (work.state == "TERMINATED" or detail["deadline_ms"]):
+            # Within a grace period, the work still runs or its holder has released it.
             work.detail = _describe_termination(detail)
     return list(by_id.values())
 
@@ -302,4 +305,6 @@ def _waiting(request: types_pb2.Allocation) -> Work:
 
 
 def _describe_termination(detail: dict[str, str]) -> str:
-    return f"by {detail['principal']}: {detail['reason']}"
+    """An idle timeout has no principal."""
+    principal, reason = detail["principal"], detail["reason"]
+    return f"by {principal}: {reason}" if principal else reason

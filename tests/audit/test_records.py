@@ -2,6 +2,7 @@
 
 import csv
 import io
+import json
 from dataclasses import replace
 
 import pytest
@@ -167,3 +168,42 @@ def test_names_stay_text_in_spreadsheets_and_terminals(run, name):
     assert record.to_json().isprintable()
     cells = next(csv.reader([text.getvalue()]))
     assert [cell[0] for cell in (cells[3], cells[7])] in (["'", "'"], ["\\", "\\"])
+
+
+def test_end_of_a_reservation_has_the_operators_reason(run):
+    async def scenario():
+        async with open_log() as log:
+            log.add(node("n2", 8))
+            log.add(RESERVE)
+            log.add(c.Terminate(1, "repair"), by="operator")
+            return await log.read(RecordFilter(kinds=frozenset(("reservation",)), name="1"))
+
+    ended = run(scenario())[-1]
+    assert (ended.event, ended.principal) == ("ReservationEnded", "operator")
+    assert "operator_reason=repair" in ended.summary
+    assert ended.value["operator_reason"] == "repair"
+
+
+@pytest.mark.parametrize(
+    ("conditions", "names"),
+    [
+        ({"name": "team"}, ["team"]),
+        ({"name_contains": "TEAM"}, ["team", "Team-42", "équipe-team"]),
+        ({"name_contains": "2"}, ["Team-42"]),
+        ({"name_contains": "ÉQUI"}, ["équipe-team"]),
+        ({"name_contains": "m/gp"}, ["llm/gpt"]),
+        ({"name_contains": "cpu"}, []),
+    ],
+)
+def test_name_is_exact_and_a_part_matches_in_any_case(run, conditions, names):
+    async def scenario():
+        async with open_log() as log:
+            for name in ("team", "Team-42", "équipe-team"):
+                log.add(replace(QUOTA, name=name))
+            log.add(limit(60), replace(limit(60), scope="gpt"))
+            wanted = RecordFilter(kinds=frozenset(("quota", "rate_limit")), **conditions)
+            return await log.read(wanted), await log.export(wanted)
+
+    records, export = run(scenario())
+    assert [record.name for record in records] == names
+    assert conditions.items() <= json.loads(export.splitlines()[0])["checkpoint"]["filter"].items()

@@ -28,6 +28,8 @@ FILTERS = (
     RecordFilter(principal="system:cluster"),
     RecordFilter(name="q1"),
     RecordFilter(name="5"),
+    RecordFilter(name_contains="Q"),
+    RecordFilter(name_contains="17"),
     RecordFilter(since_ms=START_MS + 20_000, until_ms=START_MS + 70_000, principal="alice"),
     replace(QUOTAS, since_ms=START_MS + 60_000, until_ms=START_MS + 110_000),
     RecordFilter(since_ms=START_MS * 2),
@@ -63,6 +65,7 @@ def matches(wanted, record):
         and record.kind in wanted.kinds
         and wanted.principal in ("", record.principal)
         and wanted.name in ("", record.name)
+        and wanted.name_contains.lower() in record.name.lower()
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import allocator_pb2, events_pb2, quotas_pb2
+from raftalloc.client.handles.cleanup import build_release_request
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.core.access.scope import CLUSTER_WIDE
 from raftalloc.core.model.throttling.throttle import (
@@ -23,6 +24,7 @@ from tests.analytics.analysis.recorded import DAY, EPOCH_MS, RecordedLog
 from tests.core.throttle.harness import NAME, caller, cost, rate
 from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
 from tests.web.support import call_llm
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.mark.slow
@@ -145,3 +147,28 @@ def test_token_series_place_calls_that_are_weeks_old(workflow):
     values, edges = use["series"][0]["tokens"], use["edges_ms"]
     assert len(values) == len(edges) - 1 == (1 if workflow else 121)
     assert edges[values.index(70)] <= EPOCH_MS + called_s * 1000 < edges[values.index(70) + 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holder", ["runs", "releases", "overstays"])
+def test_operators_reason_outlasts_a_grace_period(holder):
+    async def scenario(harness):
+        risk, _ = await two_tenants(harness)
+        granted = (await risk.allocator.allocate(request("risk", workflow_id="w"))).granted
+        (held,) = granted.allocations
+        grace_ms = 1 if holder == "overstays" else HOUR_MS
+        await harness.admin.allocator.terminate(
+            allocator_pb2.TerminateRequest(allocation_id=held.id, reason="leak", grace_ms=grace_ms)
+        )
+        if holder == "releases":
+            await risk.allocator.release(build_release_request(held))
+        state = {"runs": "LIVE", "releases": "RELEASED", "overstays": "TERMINATED"}[holder]
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while True:
+                work = await workflows.describe_work(risk, {"workflow_id": "w", "last_ms": HOUR_MS})
+                if [row["state"] for row in work["rows"]] == [state]:
+                    break
+                await asyncio.sleep(0.05)
+        assert work["rows"][0]["detail"] == "by local: leak"
+
+    run(scenario)

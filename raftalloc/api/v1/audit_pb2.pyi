@@ -31,6 +31,7 @@ class AuditFilter(_message.Message):
     KINDS_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     EXCLUDED_EVENTS_FIELD_NUMBER: _builtins.int
+    NAME_CONTAINS_FIELD_NUMBER: _builtins.int
     since_ms: _builtins.int
     """Optional. Earliest time, inclusive, in Unix milliseconds."""
     until_ms: _builtins.int
@@ -39,6 +40,8 @@ class AuditFilter(_message.Message):
     """Optional. The principal that acted."""
     name: _builtins.str
     """Optional. The name or ID of the changed object."""
+    name_contains: _builtins.str
+    """Optional. A part of the name or ID of the changed object, in any letter case."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Optional. Values of `AuditRecord.kind`, or `all`. The default is every kind except `routine`."""
@@ -56,10 +59,11 @@ class AuditFilter(_message.Message):
         kinds: _abc.Iterable[_builtins.str] | None = ...,
         name: _builtins.str = ...,
         excluded_events: _abc.Iterable[_builtins.str] | None = ...,
+        name_contains: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_events", b"excluded_events", "kinds", b"kinds", "name", b"name", "principal", b"principal", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_events", b"excluded_events", "kinds", b"kinds", "name", b"name", "name_contains", b"name_contains", "principal", b"principal", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

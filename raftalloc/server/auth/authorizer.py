@@ -182,11 +182,16 @@ class Authorizer:
             return False
         token = tables.tokens.get(_bearer_digest(header))
         now_ms = max(self._engine.state.now_ms, self._cluster_clock.expiry_ms())
-        if token is None or token.expires_ms + grace_ms <= now_ms:
+        if token is None:
+            # The certificate can be that of a UI or a proxy, and must not be blamed for the token.
+            if not call.token_expires_ms:  # An open call still knows whose token was revoked.
+                call.principal = ANONYMOUS
             raise invalid_token()
         call.token_expires_ms = token.expires_ms
         call.is_token_expired = token.expires_ms <= now_ms
         call.principal = token.principal
+        if token.expires_ms + grace_ms <= now_ms:
+            raise invalid_token()
         bind_request(request_id=call.request_id, principal=call.principal)
         return True
 
