@@ -40,11 +40,12 @@ class Fetched(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Cached:
-    """An encoded result, with its age and remaining lifetime in seconds."""
+    """An encoded result, with its age, its remaining lifetime and its normal interval, in seconds."""
 
     body: bytes
     age: float
     lifetime: float
+    interval: float
 
 
 @dataclass(slots=True)
@@ -97,7 +98,8 @@ class QueryCache:
         # One page that closes must not cancel the query for the others.
         fetched = await wait_for_shared(entry.task)
         now = clock()
-        return Cached(fetched.body, max(now - entry.finished, 0.0), max(entry.expires - now, 0.0))
+        age, lifetime = max(now - entry.finished, 0.0), max(entry.expires - now, 0.0)
+        return Cached(fetched.body, age, lifetime, seconds)
 
     def is_in_use(self) -> bool:
         """Return whether any result is current, as it is while a page is open."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 
 from raftalloc.api.json_form import to_json
-from raftalloc.errors import OutcomeUnknown, ReplicaFailed, Unavailable, error_fields
+from raftalloc.errors import OutcomeUnknown, Overloaded, ReplicaFailed, Unavailable, error_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -30,12 +30,26 @@ def encode_csv(rows: Iterable[Sequence[object]]) -> bytes:
     return text.getvalue().encode()
 
 
-def describe_error(error: RaftallocError) -> dict[str, object]:
-    """Return an error's JSON form. After a `transient` error, the page keeps its last data."""
-    return {
-        **error_fields(error),
-        "transient": isinstance(error, Unavailable | OutcomeUnknown | ReplicaFailed),
-    }
+def describe_error(error: RaftallocError, *, is_change: bool) -> dict[str, object]:
+    """Return an error's JSON form. After a `transient` error, the page keeps its last data.
+
+    The client's text for an outage names methods and attempts, so a plain one replaces it.
+    """
+    fields = error_fields(error)
+    if not isinstance(error, Unavailable | OutcomeUnknown | ReplicaFailed):
+        return {**fields, "transient": False}
+    message = "the cluster does not respond"
+    remedy = "try again, or check the cluster with `raftalloc status`"
+    if isinstance(error, Overloaded):
+        message = "the cluster is overloaded, is low on disk space or limits your calls"
+    elif isinstance(error, ReplicaFailed):
+        message = "a replica has failed"
+    if is_change and isinstance(error, Unavailable):
+        message += "; nothing was changed"
+    elif is_change:
+        message += "; the change may have been applied"
+        remedy = "check the result before you try again; `raftalloc status` checks the cluster"
+    return {**fields, "message": message, "remedy": remedy, "transient": True}
 
 
 def _convert_message(message: object) -> dict[str, object]:

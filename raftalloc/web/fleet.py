@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 Totals = dict[tuple[str, str], Counter[str]]
 
 PAGE_SIZE: Final = 10_000
-STATUS_SECONDS: Final = 2.0
+STATUS_SECONDS: Final = 1.5
+"""Two such waits and the interval between two checks must fit in five seconds."""
 ABSENT: Final = -1
 _STATES: Final = {
     number: name.removeprefix("STATE_") for name, number in fleet_pb2.Node.State.items()

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
     Handler = Callable[[Client, Arguments], Awaitable[object]]
 
+HEALTH_SECONDS: Final = 1.0
+"""Never extended: a slow check has waited for a hung replica, which costs the cluster nothing."""
 LIVE_SECONDS: Final = 2.0
 DETAIL_SECONDS: Final = 5.0
 REPORT_SECONDS: Final = 15.0
@@ -77,7 +79,7 @@ def _report(
 _QUERIES: Final = {
     "identity": Query(rpc(lambda c: c.access.who_am_i, access_pb2.WhoAmIRequest)),
     "can_i": Query(rpc(lambda c: c.access.can_i, access_pb2.CanIRequest), REPORT_SECONDS),
-    "replicas": Query(fleet.check_replicas),
+    "replicas": Query(fleet.check_replicas, HEALTH_SECONDS, HEALTH_SECONDS),
     "history_start": Query(fleet.find_history_start, 60.0),
     "utilization": Query(rpc(lambda c: c.usage.utilization, usage_pb2.UtilizationRequest)),
     "fleet": Query(fleet.summarize_nodes),

@@ -4,7 +4,7 @@
     POST /api/sign-in          exchange a one-time secret or a bearer token for a session ID
     POST /api/sign-out
     POST /api/query/NAME       a cached read
-    POST /api/action/NAME      a write
+    POST /api/action/NAME      a write, or its preview if NAME starts with `preview_`
     POST /api/export           the audit log as a file
 
 The page sends its session ID in the Authorization header. A cookie would also be sent to every
@@ -179,8 +179,9 @@ class _Routes:
     async def _query(self, request: web.Request) -> web.Response:
         account, arguments = await self._authenticate(request)
         result = await queries.run(account, request.match_info["name"], arguments)
-        times = (result.age * 1000, result.lifetime * 1000)
-        return _json_response(b'{"age_ms":%d,"lifetime_ms":%d,' % times + result.body[1:])
+        times = (result.age * 1000, result.lifetime * 1000, result.interval * 1000)
+        head = b'{"age_ms":%d,"lifetime_ms":%d,"interval_ms":%d,' % times
+        return _json_response(head + result.body[1:])
 
     async def _act(self, request: web.Request) -> web.Response:
         account, arguments = await self._authenticate(request)
@@ -221,7 +222,9 @@ async def _report_errors(
     try:
         return await handler(request)
     except RaftallocError as error:
-        return _json_response(encode({"error": describe_error(error)}))
+        is_action = request.path.startswith("/api/action/")
+        is_change = is_action and not request.match_info["name"].startswith("preview_")
+        return _json_response(encode({"error": describe_error(error, is_change=is_change)}))
 
 
 async def _add_headers(_request: web.Request, response: web.StreamResponse) -> None:

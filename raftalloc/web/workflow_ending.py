@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.errors import Rejected
+from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 from raftalloc.web.arguments import take_text
 
 if TYPE_CHECKING:
@@ -27,13 +27,16 @@ async def end_workflow(client: Client, arguments: Arguments) -> dict[str, int]:
     reason = take_text(arguments, "reason")
     cancelled = ended = 0
     waiting_ids, live_ids = await _list_work(client, workflow_id)
-    for _ in range(ROUNDS_MAX):
-        # Requests go first, or they would start on the capacity that is freed.
-        cancelled += await _terminate_all(client, waiting_ids, reason, pending_only=True)
-        ended += await _terminate_all(client, live_ids, reason, pending_only=False)
-        waiting_ids, live_ids = await _list_work(client, workflow_id)
-        if not (waiting_ids or live_ids):
-            break
+    try:
+        for _ in range(ROUNDS_MAX):
+            # Requests go first, or they would start on the capacity that is freed.
+            cancelled += await _terminate_all(client, waiting_ids, reason, pending_only=True)
+            ended += await _terminate_all(client, live_ids, reason, pending_only=False)
+            waiting_ids, live_ids = await _list_work(client, workflow_id)
+            if not (waiting_ids or live_ids):
+                break
+    except Unavailable as error:
+        raise OutcomeUnknown(f"some of the work may have ended: {error}") from error
     remaining = len(waiting_ids) + len(live_ids)
     return {"cancelled_count": cancelled, "ended_count": ended, "remaining_count": remaining}
 

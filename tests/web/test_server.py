@@ -7,6 +7,7 @@ import re
 import ssl
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import httpx2
 import pytest
@@ -16,9 +17,16 @@ from raftalloc.api.v1 import access_pb2, audit_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
-from raftalloc.errors import Compacted, Unauthenticated, Unavailable
+from raftalloc.errors import (
+    Compacted,
+    OutcomeUnknown,
+    Overloaded,
+    ReplicaFailed,
+    Unauthenticated,
+    Unavailable,
+)
 from raftalloc.security.https import HttpsCertificate
-from raftalloc.web import cache, sessions
+from raftalloc.web import actions, cache, queries, sessions, workflow_ending
 from raftalloc.web.server import serve_ui
 
 
@@ -237,3 +245,39 @@ def test_the_cache_keeps_no_errors_and_backs_off_only_after_two_slow_runs(run, m
             await asyncio.sleep(0.02)
 
     run(scenario())
+
+
+DOWN = "the cluster does not respond"
+BUSY = "the cluster is overloaded, is low on disk space or limits your calls"
+
+
+@pytest.mark.parametrize(
+    ("path", "error", "message"),
+    [
+        ("action/cordon", Unavailable, f"{DOWN}; nothing was changed"),
+        ("action/cordon", Overloaded, f"{BUSY}; nothing was changed"),
+        ("action/cordon", OutcomeUnknown, f"{DOWN}; the change may have been applied"),
+        ("action/cordon", ReplicaFailed, "a replica has failed; the change may have been applied"),
+        ("action/preview_quota", OutcomeUnknown, DOWN),
+        ("query/nodes", Unavailable, DOWN),
+    ],
+)
+def test_outage_message_names_no_method_or_attempts(run, monkeypatch, path, error, message):
+    fail = AsyncMock(side_effect=error("Allocator/OpenSession: gave up after 27 attempts"))
+    monkeypatch.setattr(actions, "run", fail)
+    monkeypatch.setattr(queries, "run", fail)
+
+    async def scenario():
+        async with served() as ui:
+            return (await ui.post(path, await ui.sign_in(token="alice")))["error"]
+
+    described = run(scenario())
+    assert (described["message"], described["transient"]) == (message, True)
+    assert "OpenSession" not in str(described)
+
+
+def test_outage_while_a_workflow_ends_does_not_claim_that_nothing_changed(run, monkeypatch):
+    listing = AsyncMock(side_effect=[([], [1]), Unavailable()])
+    monkeypatch.setattr(workflow_ending, "_list_work", listing)
+    with pytest.raises(OutcomeUnknown):
+        run(workflow_ending.end_workflow(AsyncMock(), {"workflow_id": "w", "reason": "stop"}))

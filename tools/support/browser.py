@@ -42,7 +42,7 @@ FIND_OVERPRINTED = """async () => {
   const walker = document.createTreeWalker(document.querySelector(".shell"), NodeFilter.SHOW_TEXT);
   while (walker.nextNode()) {
     const text = walker.currentNode;
-    if (!text.data.trim() || text.parentElement.closest("option, .skip, .clamp")) continue;
+    if (!text.data.trim() || text.parentElement.closest("option, .skip, .age, .clamp")) continue;
     const range = new Range();
     range.selectNode(text);
     const edge = text.parentElement.closest(".name, .chip, .u-label, .user > *, .track small");

@@ -20,23 +20,25 @@ export const session = {
 };
 
 /** Posts JSON and returns the raw response. */
-export function post(path, body) {
+export function post(path, body, signal) {
   return fetch(`${BASE}api/${path}`, {
     method: "POST",
     headers: { "Content-Type": "application/json", Authorization: `Session ${session.id}` },
     body: JSON.stringify(body),
+    signal,
   });
 }
 
 /** Returns `{ data }` or `{ error }`, and never throws. */
-export async function call(path, body = {}) {
+export async function call(path, body = {}, signal = null) {
   const sentWith = session.id;
   let reply;
   try {
-    const response = await post(path, body);
+    const response = await post(path, body, signal);
     reply = response.ok ? await response.json() : { error: { code: "Refused", message: await response.text() } };
   } catch {
-    reply = { error: UNREACHABLE };
+    const isChange = path.startsWith("action/") && !path.startsWith("action/preview_");
+    reply = { error: isChange ? { ...UNREACHABLE, message: `${UNREACHABLE.message}; the change may have been applied` } : UNREACHABLE };
   }
   if (reply.error?.code === "Unauthenticated" && path !== "sign-in" && session.id === sentWith) {
     setSession(null, reply.error.message);

@@ -2,7 +2,7 @@
 
 import { signOut } from "./api.js";
 import { h } from "./dom.js";
-import { duration } from "./format.js";
+import { duration, words } from "./format.js";
 import { PAGES, SECTIONS } from "./pages/index.js";
 import { navigate, route, url } from "./router.js";
 import { freshness, query } from "./store.js";
@@ -10,6 +10,18 @@ import { showDialog } from "./widgets/dialog.js";
 import { icon } from "./widgets/icons.js";
 import { facts } from "./widgets/layout.js";
 import { timeControl } from "./widgets/time-control.js";
+
+// What a query shows, where its name does not say so.
+const SUBJECTS = {
+  ended: "ended allocations",
+  explain: "explanation",
+  queue_estimates: "start times",
+  queue_reasons: "causes",
+  replicas: "replica health",
+  tokens: "API use",
+  try_request: "answer",
+  unstarted: "requests that never ran",
+};
 
 let previousKey = "";
 let isMenuOpen = false;
@@ -26,6 +38,8 @@ export function shell(page, view) {
     h("div.controls", view.controls),
   );
   const [navigation, time] = [sidebar(page), page.hasHistory && timeControl()];
+  const state = freshness();
+  const alert = banner(state);
   return h(
     "div.shell",
     h("button.skip", { onclick: () => document.querySelector("main").focus() }, "Skip to content"),
@@ -33,8 +47,9 @@ export function shell(page, view) {
     h(
       "div.column",
       h("header", { class: route.at && page.hasHistory ? "past" : "" }, searchBox(), time),
-      banner(),
+      alert,
       h("main", { key: route.page, tabindex: -1 }, heading, view.content),
+      h("div.age", !alert && ageLabel(state)),
     ),
   );
 }
@@ -93,10 +108,17 @@ function searchBox() {
   );
 }
 
-function banner() {
-  const { error, overdue, noQuorum, ageMs } = freshness();
+/** Names the old figures. That is no alarm: the server refreshes costly queries less often. */
+function ageLabel({ oldQueries, ageMs }) {
+  if (!oldQueries.length) return "";
+  const subjects = [...new Set(oldQueries.map((name) => SUBJECTS[name] ?? words(name)))];
+  const age = `${subjects.length > 1 ? "Up to " : ""}${duration(ageMs)} old`;
+  return h("span", h("strong", age), `: ${subjects.join(", ")}`);
+}
+
+function banner({ error, overdue, noQuorum, ageMs }) {
   if (!error && !overdue && !noQuorum) return "";
-  const age = ageMs ? `This data is ${duration(Math.max(ageMs, 1000))} old. ` : "";
+  const age = ageMs ? `Figures are up to ${duration(Math.max(ageMs, 1000))} old. ` : "";
   let cause = "The cluster is slow to respond.";
   if (noQuorum) cause = "No leader answered in time, so a single replica answers. Recent changes may be missing.";
   if (error?.code === "Unreachable") cause = "The UI's server does not respond; check that raftalloc ui is running.";

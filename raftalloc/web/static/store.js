@@ -8,8 +8,14 @@ const RETRY_MS = 2000;
 const OVERDUE_MS = 5000;
 // Every page polls this cheap query. Others, such as reports, can be slow on a healthy cluster.
 const PROBE = "identity";
-// These show the current state, and the server refreshes them less often if they are expensive.
-const STATE_QUERIES = ["allocations", "fleet", "limits", "nodes", "queue", "quota", "quotas", "reservations"];
+// A result is old once its query's normal interval has passed by this much.
+const LATE_MS = 3000;
+// These only set up controls, and show no figure.
+const SUPPORTING = [PROBE, "can_i", "history_start", "try_defaults"];
+// A browser opens six connections to a server. Queries that wait for a hung replica must leave two
+// for the ones that report it.
+const URGENT = [PROBE, "replicas"];
+const OTHER_REQUESTS_MAX = 4;
 
 let results = new Map();
 let previousResults = new Map();
@@ -36,6 +42,7 @@ export function periodAt(last_ms, endField) {
 export function track(view) {
   [previousResults, results] = [results, new Map()];
   view();
+  for (const [key, result] of previousResults) if (!results.has(key)) abandon(result);
   poll();
 }
 
@@ -46,13 +53,23 @@ export function subscribe(listener) {
 
 /** Fetches every query again, ignoring the replies that are under way. */
 export function refresh() {
-  for (const result of results.values()) Object.assign(result, { dueAt: 0, request: null });
+  for (const result of results.values()) {
+    abandon(result);
+    result.dueAt = 0;
+  }
   poll();
 }
 
 /** Forgets all data, when the user changes. */
 export function reset() {
+  results.forEach(abandon);
   results = new Map();
+}
+
+/** Returns the age of a result that is overdue for a refresh, for whatever reason, and otherwise 0. */
+export function overdueAge(result) {
+  const ageMs = Date.now() - result.readAt;
+  return result.data && !result.isFinal && ageMs > result.intervalMs + LATE_MS ? ageMs : 0;
 }
 
 /** Describes the age of the displayed data, and the reason if it is out of date. */
@@ -62,27 +79,35 @@ export function freshness() {
   const failed = live.filter((result) => result.error?.transient);
   const overdue = live.filter((result) => result.name === PROBE && result.request && now - result.request.sentAt > OVERDUE_MS);
   const behind = [...failed, ...overdue].filter((result) => result.data);
-  const age = (some) => Math.max(0, ...some.map((result) => now - result.readAt));
+  const old = live.filter((result) => overdueAge(result) && !SUPPORTING.includes(result.name));
   return {
     loading: [...results.values()].some((result) => !result.data && !result.error),
     error: failed[0]?.error,
     overdue: overdue.length > 0,
     noQuorum: live.some((result) => result.stale),
-    ageMs: age(behind),
-    stateAgeMs: age(live.filter((result) => result.data && STATE_QUERIES.includes(result.name))),
+    ageMs: Math.max(0, ...[...behind, ...old].map((result) => now - result.readAt)),
+    oldQueries: old.sort((a, b) => a.readAt - b.readAt).map((result) => result.name),
   };
 }
 
 function poll() {
-  for (const result of results.values()) {
-    const wanted = !document.hidden || result.dueAt === 0;
-    if (wanted && !result.request && result.dueAt <= Date.now()) load(result);
+  const all = [...results.values()];
+  const isDue = (result) => (!document.hidden || result.dueAt === 0) && !result.request && result.dueAt <= Date.now();
+  let free = OTHER_REQUESTS_MAX - all.filter((result) => result.request && !URGENT.includes(result.name)).length;
+  for (const result of all.filter(isDue).sort((a, b) => a.dueAt - b.dueAt)) {
+    if (URGENT.includes(result.name) || free-- > 0) load(result);
   }
 }
 
+/** Drops a request that is under way, which frees its connection. */
+function abandon(result) {
+  result.request?.controller.abort();
+  result.request = null;
+}
+
 async function load(result) {
-  const request = (result.request = { sentAt: Date.now() });
-  const { data, error, stale, age_ms, lifetime_ms } = await call(`query/${result.name}`, result.args);
+  const request = (result.request = { sentAt: Date.now(), controller: new AbortController() });
+  const { data, error, stale, age_ms, lifetime_ms, interval_ms } = await call(`query/${result.name}`, result.args, request.controller.signal);
   if (result.request !== request) return;
   const now = Date.now();
   Object.assign(result, { request: null, error });
@@ -94,7 +119,9 @@ async function load(result) {
   } else {
     // Neither a past state nor a recorded decision can change.
     const isFinal = data.decision || result.args.at_time_ms < now - age_ms - OVERDUE_MS;
-    Object.assign(result, { data, stale: stale && !isFinal, readAt: now - age_ms, dueAt: isFinal ? Infinity : now + lifetime_ms });
+    Object.assign(result, { data, isFinal, stale: stale && !isFinal, readAt: now - age_ms, intervalMs: interval_ms });
+    result.dueAt = isFinal ? Infinity : now + lifetime_ms;
   }
   onChange();
+  poll();
 }

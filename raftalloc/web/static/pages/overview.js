@@ -2,7 +2,7 @@ import { hasPoolScope, isScoped } from "../access.js";
 import { h } from "../dom.js";
 import { DAY, HOUR, capitalize, count, duration, isBilled, number, percent, sortKinds, sum, words } from "../format.js";
 import { atParam, navigate, url } from "../router.js";
-import { query } from "../store.js";
+import { overdueAge, query } from "../store.js";
 import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, queryBottlenecks, spentShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { COLORS, chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
@@ -26,7 +26,7 @@ export default {
   shortcut: "o",
   view() {
     const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d"], "1h");
-    const [utilization, replicas] = [query("utilization"), query("replicas")];
+    const [utilization, replicas] = [query("utilization"), queryReplicas()];
     const cluster = replicas.data?.find(({ status }) => status)?.status;
     const trends = query("trends", { last_ms });
     const hasChart = trends.data?.trends.some(({ metric }) => metric === "capacity");
@@ -40,7 +40,7 @@ export default {
     const hasFleet = usesFleet || work?.allocations > 0 || !usesApis;
     const bottleneck = panel("Top bottleneck", loaded(queryBottlenecks(last_ms), topBottleneck), more("bottlenecks", "All bottlenecks"));
     const fleet = () => [
-      tiles(utilization.data, work, replicas.data),
+      tiles(utilization.data, work, replicas),
       h("div.grid.main-side", panel("Utilization", loaded(trends, (data) => history(data, utilization.data)), hasChart && muted("Click a time to see the fleet as it was")), bottleneck),
       h(
         "div.grid",
@@ -77,6 +77,13 @@ export default {
     };
   },
 };
+
+/** When no replica answers, the last answer still names the members, but none of them is healthy. */
+function queryReplicas() {
+  const result = query("replicas");
+  if (result.error?.code !== "Unavailable" || !result.data) return { ...result, ageMs: overdueAge(result) };
+  return { data: result.data.map(({ member }) => ({ member })) };
+}
 
 /** Returns every budget that the caller can see or is bound by, the most urgent first, and its API use. */
 function readSpending() {
@@ -153,9 +160,10 @@ function providerNotices(limits) {
   return [...Map.groupBy(limits, ({ limit }) => limit.name)].map(notice);
 }
 
-function tiles(totals, work, replicas) {
+function tiles(totals, work, { data: replicas, ageMs }) {
   const healthy = replicas?.filter(({ status }) => status && !status.divergence) ?? [];
   const leader = healthy.find(({ status }) => status.role === "leader");
+  const leadership = leader ? `${leader.member.replica_id} is the leader` : "no leader";
   const notReady = totals && totals.nodes_total - totals.nodes_ready;
   const shown = (value) => (value === undefined ? "–" : number(value));
   const scope = (total, text) => (work?.isOwn ? totals && `yours, of ${number(total)} in the cluster` : isScoped() ? "in the whole cluster" : text);
@@ -164,7 +172,7 @@ function tiles(totals, work, replicas) {
     tile("Nodes ready", shown(totals?.nodes_ready), totals && (notReady ? `${number(notReady)} not ready` : "none cordoned or lost"), url("fleet")),
     tile("Allocations", shown(work?.allocations), scope(totals?.active_allocations, "holding resources"), url("allocations")),
     tile("Waiting", shown(work?.waiting), scope(totals?.waiting_requests, "requests in the queue"), url("queue")),
-    tile("Replicas healthy", replicas ? `${healthy.length} of ${replicas.length}` : "–", replicas && (leader ? `${leader.member.replica_id} is the leader` : "no leader")),
+    tile("Replicas healthy", replicas ? `${healthy.length} of ${replicas.length}` : "–", replicas && (ageMs ? `as of ${duration(ageMs)} ago` : leadership)),
   );
 }
 
@@ -234,9 +242,9 @@ function replicaTable(replicas) {
   return table(replicas, ({ member }) => member.replica_id, [
     ["Replica", ({ member }) => [h("strong", member.replica_id), " ", muted(member.address)]],
     ["Role", (replica) => stacked(role(replica), replica.status?.divergence)],
-    ["Version", figure((status) => status.version), "number"],
-    ["Log index", figure((status) => number(status.applied_index)), "number"],
+    ["Version", figure((status) => status.version), "number", ({ status }) => status?.version],
+    ["Log index", figure((status) => number(status.applied_index)), "number", ({ status }) => status && Number(status.applied_index)],
     ["History", figure(historyLength), "number"],
-    ["Uptime", figure((status) => elapsed(status.uptime_ms)), "number"],
+    ["Uptime", figure((status) => elapsed(Number(status.uptime_ms))), "number"],
   ]);
 }

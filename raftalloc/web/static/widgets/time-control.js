@@ -3,10 +3,9 @@
 import { h } from "../dom.js";
 import { DAY, duration, zoneName } from "../format.js";
 import { atParam, navigate, route, urlWith } from "../router.js";
-import { freshness, query } from "../store.js";
+import { query } from "../store.js";
 
 const STEPS = 1000;
-const NOTICEABLE_MS = 10_000;
 let isEditing = false;
 let shownNow = 0;
 
@@ -48,13 +47,8 @@ export function timeControl() {
       },
     }),
     h("small.muted", zoneName(route.at || end)),
-    route.at ? h("a.button.primary", { href: urlWith({ at: "" }) }, "Back to live") : liveLabel(),
+    route.at ? h("a.button.primary", { href: urlWith({ at: "" }) }, "Back to live") : h("span.live", "Live"),
   );
-}
-
-function liveLabel() {
-  const { stateAgeMs } = freshness();
-  return h("span.live", "Live", stateAgeMs > NOTICEABLE_MS && h("span.muted", `${duration(stateAgeMs)} ago`));
 }
 
 function toLocal(ms) {
