@@ -11,7 +11,7 @@ from raftalloc.client.model.placement import Terms
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.errors import InvalidRequest, Rejected, Unavailable
-from raftalloc.web.arguments import parse_message, take_text, take_texts
+from raftalloc.web.arguments import parse_message, take_duration, take_text, take_texts
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
@@ -149,7 +149,7 @@ async def try_request(client: Client, arguments: Arguments) -> allocator_pb2.Exp
         agent_type=agent_type,
         resources=resources,
         priority=take_text(arguments, "priority") or "medium",
-        duration=take_text(arguments, "duration").strip() or 0,
+        duration=take_duration(arguments, "duration") or 0,
         gpu_models=[model.strip() for model in models if model.strip()],
         constraints=[constraints] if constraints else [],
         count=int(count),

@@ -1,5 +1,5 @@
 import { h } from "../dom.js";
-import { DAY, amount, duration, number, words } from "../format.js";
+import { DAY, amount, duration, localTimes, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction, priorityAction } from "../widgets/actions.js";
@@ -136,7 +136,7 @@ function decisionView(explanation) {
     ["Never ran", wait && wait.outcome !== "GRANTED" && outcome(wait.outcome)],
     ["Members that never ran", wait?.withdrawn_count > 0 && [`${wait.withdrawn_count} `, outcome(wait.withdrawn_reason)]],
     ["First waited for", wait?.cause],
-    ["When it was queued", wait?.shortages.length > 0 && wait.shortages.map(({ message }) => h("div", message))],
+    ["When it was queued", wait?.shortages.length > 0 && wait.shortages.map(({ message }) => h("div", localTimes(message)))],
     ["Policy", words(decision.policy)],
     ["Chosen node", candidate(decision.chosen) || nodeLink(decision.node_id)],
     ["Runner-up", candidate(decision.runner_up)],

@@ -121,7 +121,7 @@ function poolPanel(totals, kinds, { pool }) {
   const pools = [...Map.groupBy(totals.filter((each) => !pool || each.pool === pool), (each) => each.pool)].sort();
   const free = (kind) => ([, own]) => {
     const total = own.find((each) => each.kind === kind);
-    return total ? stacked(h("strong", amount(kind, total.free)), ` of ${amount(kind, total.capacity)} ${unit(kind)}`) : muted("–");
+    return total ? stacked(h("strong", amount(kind, total.free)), ` of ${amount(kind, total.capacity)} ${unit(kind, total.capacity)}`) : muted("–");
   };
   const columns = [["Pool", ([name]) => poolLink(name)], ...kinds.map((kind) => [`Free ${kind}`, free(kind), "number"])];
   return panel("Free capacity by pool", pagedTable(pools, ([name]) => name, columns), muted("On ready nodes and not reserved, including parts of GPUs"));
@@ -149,7 +149,7 @@ function providerPanel({ nodes, next_page_after }, { q, pool, state }) {
       ["State", ({ node }) => badge(node.state)],
       ["Kind", ({ kind }) => kind],
       ["Taken", ({ node, kind, capacity, used }) => meter(capacity, [[used, "used"], [node.reserved[kind] ?? 0, "reserved"]]), "meter-cell"],
-      ["Allocated", ({ kind, capacity, used }) => [`${amount(kind, used)} of ${amount(kind, capacity)} `, muted(unit(kind))], "number"],
+      ["Allocated", ({ kind, capacity, used }) => [`${amount(kind, used)} of ${amount(kind, capacity)} `, muted(unit(kind, capacity))], "number"],
     ]),
     next_page_after && h("p.note", `Only the first ${number(PROVIDERS_MAX)} are shown. List all with raftalloc node list.`),
   ]);

@@ -53,7 +53,7 @@ export function waiterNotices(limits) {
 }
 
 function restrictions(status) {
-  const rate = status.pace > 0 ? `${status.pace} calls a minute` : `${status.rate_percent}%`;
+  const rate = status.pace > 0 ? `${count(status.pace, "call")} a minute` : `${status.rate_percent}%`;
   const slowdown = status.rate_percent < 100 ? [`The rate is lowered to ${rate} after 429 responses.`] : [];
   return [...stopReasons(status), ...slowdown];
 }
