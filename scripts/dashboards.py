@@ -339,11 +339,12 @@ def tenants() -> Json:
     budget = "{{quota}} {{kind}} ({{period}})"
     # The kind filter lists the fleet's kinds, so it would hide budgets in money and tokens.
     spent = state("budget_spent_ratio", f"{by}, period", QUOTA)
+    available = state("budget_available_ratio", f"{by}, period", QUOTA)
     budgets = [
         Panel(
             "Closest to a budget",
-            "The ten most spent budgets, in resources, money or tokens.",
-            {budget: f"sort_desc(topk(10, {spent}))"},
+            "The ten budgets with the least available. The bar is what is spent, committed or delegated.",
+            {budget: f"sort_desc(topk(10, 1 - {available}))"},
             "percentunit",
             "bargauge",
             FULL_IS_BAD,
@@ -354,6 +355,29 @@ def tenants() -> Json:
             "Fraction of each budget spent in its current period.",
             {budget: spent},
             "percentunit",
+            empty="No budgets",
+        ),
+        Panel(
+            "Budget committed",
+            "Fraction of each budget that running allocations and API calls have committed, but not yet spent.",
+            {budget: state("budget_committed_ratio", f"{by}, period", QUOTA)},
+            "percentunit",
+            empty="No budgets",
+        ),
+    ]
+    outlook = [
+        Panel(
+            "Budget available",
+            "Fraction of each budget that new work can use.",
+            {budget: available},
+            "percentunit",
+            empty="No budgets",
+        ),
+        Panel(
+            "Time until a budget renews",
+            "For a rolling window, the time until it next restores part of the budget.",
+            {budget: state("budget_renewal_seconds", f"{by}, period", QUOTA)},
+            "s",
             empty="No budgets",
         ),
         Panel(
@@ -451,7 +475,7 @@ def tenants() -> Json:
             "kind": "raftalloc_kind_capacity_units",
             "provider": "raftalloc_rate_limit_ratio",
         },
-        {"Quotas": quotas, "Budgets": [budgets, bills], "Rate limits": rate_limits},
+        {"Quotas": quotas, "Budgets": [budgets, outlook, bills], "Rate limits": rate_limits},
     )
 
 

@@ -840,6 +840,8 @@ tests:
       - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-a",instance="n1",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 0.99+0x60}
+      - {series: 'raftalloc_budget_available_ratio{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 0.01+0x60}
+      - {series: 'raftalloc_budget_available_ratio{job="raftalloc-a",instance="n1",kind="cost",quota="committed",period="month"}', values: 0+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n2",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
     alert_rule_test:
       - {alertname: RaftallocBudgetExhausted, eval_time: 0m, exp_alerts: []}
@@ -848,7 +850,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk, period: month}
             exp_annotations:
-              summary: Quota risk has spent its gpu budget (month).
+              summary: Quota risk has nothing available of its gpu budget (month).
+              runbook: docs/guides/runbook.md#raftallocbudgetexhausted
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: cost, quota: committed, period: month}
+            exp_annotations:
+              summary: Quota committed has nothing available of its cost budget (month).
               runbook: docs/guides/runbook.md#raftallocbudgetexhausted
 
   - name: RaftallocBudgetExhaustionPredicted
@@ -868,7 +874,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk, period: month}
             exp_annotations:
-              summary: Quota risk will spend its gpu budget in 2h 0m 0s.
+              summary: The gpu budget of quota risk runs out in 2h 0m 0s.
               runbook: docs/guides/runbook.md#raftallocbudgetexhaustionpredicted
 
   - name: RaftallocRateLimitSaturated

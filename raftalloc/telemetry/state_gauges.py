@@ -22,6 +22,7 @@ from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_period
 from raftalloc.core.model.quotas.quota_spec import IDLE_TIMEOUT_MS_MIN
 from raftalloc.core.model.throttling.throttle import SLOTS
+from raftalloc.core.query.budget_figures import budget_figures
 from raftalloc.core.query.idle_gpus import CardReadings, find_idle
 from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
@@ -145,14 +146,15 @@ def _budget_rows(scrape: Scrape) -> Iterator[Row]:
     for row in _configured_quotas(state) if state.budgets.by_row else ():
         for account in state.budgets.by_row.get(row, ()):
             budget = account.budget
-            # The entry that starts the next period may not have been applied yet.
-            at_ms = max(min(scrape.now_ms, account.ends_ms), account.as_of_ms)
-            spent = account.spent_at(at_ms) / budget.total_unit_ms if budget.amount else 1
+            figures = budget_figures(state, row, account, scrape.now_ms)
             name = state.quotas.names[row]
             exhaustion_ms = scrape.exhaustion_ms(name, account, scrape.now_ms)
             refused_ms = scrape.refused_ms(name, account, scrape.now_ms)
             values = (
-                spent,
+                figures.spent / budget.amount if budget.amount else 1,
+                figures.committed / max(budget.amount, 1),
+                figures.available / max(budget.amount, 1),
+                max(figures.ends_ms - scrape.now_ms, 0) / 1000,
                 (exhaustion_ms - scrape.now_ms) / 1000 if exhaustion_ms else None,
                 account.reached / EXHAUSTED,
                 (scrape.now_ms - refused_ms) / 1000 if refused_ms else None,
@@ -318,6 +320,16 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         {
             "raftalloc_budget_spent_ratio": (
                 "Fraction of a budget spent in its current period. Above 1 if it is overspent."
+            ),
+            "raftalloc_budget_committed_ratio": (
+                "Fraction of a budget that running allocations and API calls have committed, "
+                "but not yet spent."
+            ),
+            "raftalloc_budget_available_ratio": (
+                "Fraction of a budget that new work can use: neither spent, committed nor delegated."
+            ),
+            "raftalloc_budget_renewal_seconds": (
+                "Time until a budget renews, or until a rolling window next restores part of it."
             ),
             "raftalloc_budget_exhaustion_seconds": (
                 "Projected time until a budget runs out. "

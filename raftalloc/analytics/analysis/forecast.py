@@ -233,7 +233,7 @@ def _forecast_budgets(
 ) -> Iterator[analytics_pb2.BudgetForecast]:
     if len(budgets) > BUDGETS_MAX:
         history.warn(f"only the {BUDGETS_MAX} most depleted of {len(budgets)} budgets are listed")
-    ranked = sorted(budgets, key=lambda each: (each.left / max(each.total, 1), each.quota))
+    ranked = sorted(budgets, key=lambda each: (each.available / max(each.total, 1), each.quota))
     listed = ranked[:BUDGETS_MAX]
     patterns = read_patterns(history.reader, listed, prices)
     recent_calls = read_recent_calls(history.reader, listed, prices)
@@ -246,6 +246,12 @@ def _forecast_budgets(
             unit=base_kind(budget.kind) if is_billed_kind(budget.kind) else "",
             budget_hours=_budget_amount(budget.kind, budget.total),
             left_hours=_budget_amount(budget.kind, max(0, budget.left)),
+            spent_hours=_budget_amount(budget.kind, budget.total - budget.left),
+            committed_hours=_budget_amount(budget.kind, budget.committed),
+            delegated_hours=_budget_amount(budget.kind, budget.delegated),
+            available_hours=_budget_amount(budget.kind, budget.available),
+            length_ms=budget.length_ms,
+            next_renewal_ms=budget.renews_ms,
             renews_ms=0 if budget.period == ROLLING else budget.ends_ms,
             exhausted_ms=projection.exhausted_ms,
             earliest_exhausted_ms=projection.earliest_ms,

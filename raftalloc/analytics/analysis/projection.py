@@ -16,8 +16,10 @@ import numpy as np
 from raftalloc.analytics.analysis.forecaster import DAY, WEEK, Floats, Ints
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
 from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
+from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 
 if TYPE_CHECKING:
+    from raftalloc.core.model.records import BudgetFigures
     from raftalloc.core.state.quotas.accounts import Account
 
 ROLLING_HOURS: Final = 90 * DAY
@@ -43,6 +45,9 @@ class BudgetBalance(NamedTuple):
         step_ms: The length of a rolling step.
         call_rate: The mean rate at which API calls have spent it in this period or step.
         providers: For a budget of requests, the providers whose calls spend it.
+        committed: As in `BudgetFigures`, and so are `delegated` and `available`.
+        renews_ms: The end of the period, or the next time that a rolling window restores something.
+        length_ms: The length of a rolling window.
     """
 
     quota: str
@@ -56,6 +61,11 @@ class BudgetBalance(NamedTuple):
     step_ms: int
     call_rate: float = 0.0
     providers: Sequence[str] = ()
+    committed: float = 0.0
+    delegated: float = 0.0
+    available: float = 0.0
+    renews_ms: int = 0
+    length_ms: int = 0
 
     @classmethod
     def of(cls, quota: str, account: Account, now_ms: int) -> BudgetBalance:
@@ -74,6 +84,15 @@ class BudgetBalance(NamedTuple):
             ends_ms=account.ends_ms,
             step_ms=step_ms(budget.length_ms),
             call_rate=account.calls / max(now_ms - account.calls_since_ms, MINUTE_MS),
+            length_ms=budget.length_ms,
+        )
+
+    def with_figures(self, figures: BudgetFigures) -> BudgetBalance:
+        return self._replace(
+            committed=float(figures.committed * SECOND_MS),
+            delegated=float(figures.delegated * SECOND_MS),
+            available=float(figures.available * SECOND_MS),
+            renews_ms=figures.ends_ms,
         )
 
     @property
@@ -178,7 +197,10 @@ def project(
     ahead = np.arange(count)
     hours = ahead + (now_ms - pattern.start_ms) // HOUR_MS
     rates = np.maximum(np.take(pattern.rates, hours, mode="wrap") + pattern.growth * hours, 0)
-    rates += max(0, budget.rate - rates[0]) * np.exp(-ahead / _FADE_HOURS)
+    # Allocations beyond the pattern fade out, but not before they have spent what they committed.
+    committed_hours = budget.committed / budget.rate / HOUR_MS if budget.rate else 0
+    running = np.maximum(np.exp(-ahead / _FADE_HOURS), np.clip(committed_hours - ahead, 0, 1))
+    rates += max(0, budget.rate - rates[0]) * running
     upper = rates * pattern.upper
     if budget.rate + calls.hour > _SURGE * pattern.busiest:
         rates = np.maximum(rates, budget.rate + calls.minutes)

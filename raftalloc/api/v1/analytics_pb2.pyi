@@ -852,12 +852,18 @@ class BudgetForecast(_message.Message):
     EARLIEST_EXHAUSTED_MS_FIELD_NUMBER: _builtins.int
     BASIS_FIELD_NUMBER: _builtins.int
     UNIT_FIELD_NUMBER: _builtins.int
+    SPENT_HOURS_FIELD_NUMBER: _builtins.int
+    COMMITTED_HOURS_FIELD_NUMBER: _builtins.int
+    DELEGATED_HOURS_FIELD_NUMBER: _builtins.int
+    AVAILABLE_HOURS_FIELD_NUMBER: _builtins.int
+    NEXT_RENEWAL_MS_FIELD_NUMBER: _builtins.int
+    LENGTH_MS_FIELD_NUMBER: _builtins.int
     quota: _builtins.str
     kind: _builtins.str
     period: _builtins.str
     """`day`, `week`, `month` or `rolling`."""
     budget_hours: _builtins.float
-    """The budget and its balance, in unit-hours."""
+    """The budget and its balance, in unit-hours. The balance includes what is committed."""
     left_hours: _builtins.float
     renews_ms: _builtins.int
     """The time of renewal, or 0 for a rolling budget."""
@@ -868,7 +874,16 @@ class BudgetForecast(_message.Message):
     basis: _builtins.str
     """`forecast`, or `current rate` if the history is too short."""
     unit: _builtins.str
-    """The unit of `budget_hours` and `left_hours` if it is not unit-hours: `cost` or `tokens`."""
+    """The unit of the amounts if it is not unit-hours: `cost` or `tokens`."""
+    spent_hours: _builtins.float
+    """The figures of `BudgetUsage`, in the unit of `budget_hours`. New work can use `available_hours`."""
+    committed_hours: _builtins.float
+    delegated_hours: _builtins.float
+    available_hours: _builtins.float
+    next_renewal_ms: _builtins.int
+    """Like `renews_ms`, but for a rolling budget the next time that part of it is restored."""
+    length_ms: _builtins.int
+    """The length of a rolling period."""
     def __init__(
         self,
         *,
@@ -882,10 +897,16 @@ class BudgetForecast(_message.Message):
         earliest_exhausted_ms: _builtins.int = ...,
         basis: _builtins.str = ...,
         unit: _builtins.str = ...,
+        spent_hours: _builtins.float = ...,
+        committed_hours: _builtins.float = ...,
+        delegated_hours: _builtins.float = ...,
+        available_hours: _builtins.float = ...,
+        next_renewal_ms: _builtins.int = ...,
+        length_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["basis", b"basis", "budget_hours", b"budget_hours", "earliest_exhausted_ms", b"earliest_exhausted_ms", "exhausted_ms", b"exhausted_ms", "kind", b"kind", "left_hours", b"left_hours", "period", b"period", "quota", b"quota", "renews_ms", b"renews_ms", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_hours", b"available_hours", "basis", b"basis", "budget_hours", b"budget_hours", "committed_hours", b"committed_hours", "delegated_hours", b"delegated_hours", "earliest_exhausted_ms", b"earliest_exhausted_ms", "exhausted_ms", b"exhausted_ms", "kind", b"kind", "left_hours", b"left_hours", "length_ms", b"length_ms", "next_renewal_ms", b"next_renewal_ms", "period", b"period", "quota", b"quota", "renews_ms", b"renews_ms", "spent_hours", b"spent_hours", "unit", b"unit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

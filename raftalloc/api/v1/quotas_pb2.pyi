@@ -131,6 +131,7 @@ class QuotaUsage(_message.Message):
     ADJUSTED_FIELD_NUMBER: _builtins.int
     WORKFLOW_BUDGETS_FIELD_NUMBER: _builtins.int
     WORKFLOWS_COUNT_FIELD_NUMBER: _builtins.int
+    BUDGETS_ABOVE_FIELD_NUMBER: _builtins.int
     agent_type: _builtins.str
     """The name of the quota."""
     parent: _builtins.str
@@ -188,6 +189,10 @@ class QuotaUsage(_message.Message):
     def workflow_budgets(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetUsage]:
         """The workflow budgets of the 100 workflows that have spent the largest part of one."""
 
+    @_builtins.property
+    def budgets_above(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetUsage]:
+        """With `with_commitments`, the budgets of the quotas above, nearest first. They bind this one too."""
+
     def __init__(
         self,
         *,
@@ -210,10 +215,11 @@ class QuotaUsage(_message.Message):
         adjusted: _abc.Iterable[Global___AdjustmentUsage] | None = ...,
         workflow_budgets: _abc.Iterable[Global___BudgetUsage] | None = ...,
         workflows_count: _builtins.int = ...,
+        budgets_above: _abc.Iterable[Global___BudgetUsage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "allowance", b"allowance", "fair_share_factor_millionths", b"fair_share_factor_millionths", "weight_now", b"weight_now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "adjusted", b"adjusted", "agent_type", b"agent_type", "allocations_count", b"allocations_count", "allowance", b"allowance", "budgets", b"budgets", "burst_left_ms", b"burst_left_ms", "burst_until_ms", b"burst_until_ms", "delegations", b"delegations", "fair_share_factor_millionths", b"fair_share_factor_millionths", "implicit", b"implicit", "kinds", b"kinds", "overrun_ms", b"overrun_ms", "parent", b"parent", "share_millionths", b"share_millionths", "version", b"version", "weight", b"weight", "weight_now", b"weight_now", "workflow_budgets", b"workflow_budgets", "workflows_count", b"workflows_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "adjusted", b"adjusted", "agent_type", b"agent_type", "allocations_count", b"allocations_count", "allowance", b"allowance", "budgets", b"budgets", "budgets_above", b"budgets_above", "burst_left_ms", b"burst_left_ms", "burst_until_ms", b"burst_until_ms", "delegations", b"delegations", "fair_share_factor_millionths", b"fair_share_factor_millionths", "implicit", b"implicit", "kinds", b"kinds", "overrun_ms", b"overrun_ms", "parent", b"parent", "share_millionths", b"share_millionths", "version", b"version", "weight", b"weight", "weight_now", b"weight_now", "workflow_budgets", b"workflow_budgets", "workflows_count", b"workflows_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__fair_share_factor_millionths: _TypeAlias = _typing.Literal["fair_share_factor_millionths"]  # noqa: Y015
     _WhichOneofArgType__fair_share_factor_millionths: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths"]  # noqa: Y015
@@ -810,6 +816,12 @@ class BudgetUsage(_message.Message):
     REFUSED_MS_FIELD_NUMBER: _builtins.int
     IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
     SPARED_ALLOCATION_IDS_FIELD_NUMBER: _builtins.int
+    AVAILABLE_UNIT_S_FIELD_NUMBER: _builtins.int
+    CALLS_UNIT_S_FIELD_NUMBER: _builtins.int
+    DELEGATED_UNIT_S_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
+    HOLDERS_LEFT_OUT_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     spent_unit_s: _builtins.int
     """The amount spent in this period, in unit-seconds."""
     left_unit_s: _builtins.int
@@ -834,12 +846,28 @@ class BudgetUsage(_message.Message):
     """
     is_incomplete: _builtins.bool
     """Whether a new budget still lacks the spending of its period before it was set."""
+    available_unit_s: _builtins.int
+    """What new work can use: the balance less `committed_unit_s` and `delegated_unit_s`, and at least 0."""
+    calls_unit_s: _builtins.int
+    """The part of `committed_unit_s` that is for API calls in flight or in the background."""
+    delegated_unit_s: _builtins.int
+    """The uncommitted part of the balance that only the holders of a delegation's token can use."""
+    holders_left_out: _builtins.int
+    """The number of other allocations in that subtree that have committed some of the budget."""
+    quota: _builtins.str
+    """In `budgets_above`, the quota that has the budget."""
     @_builtins.property
     def budget(self) -> Global___Budget: ...
     @_builtins.property
     def spared_allocation_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Up to 20 allocations without a duration that go on because the budget was already spent when it
         was set. Empty for a quota above the caller's scope.
+        """
+
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetHolder]:
+        """With `with_commitments`, the up to 10 allocations that have committed the most, largest first.
+        All are in the subtree of the requested quota. Of its workflows, the first three have them.
         """
 
     def __init__(
@@ -855,14 +883,55 @@ class BudgetUsage(_message.Message):
         refused_ms: _builtins.int = ...,
         is_incomplete: _builtins.bool = ...,
         spared_allocation_ids: _abc.Iterable[_builtins.int] | None = ...,
+        available_unit_s: _builtins.int = ...,
+        calls_unit_s: _builtins.int = ...,
+        delegated_unit_s: _builtins.int = ...,
+        holders: _abc.Iterable[Global___BudgetHolder] | None = ...,
+        holders_left_out: _builtins.int = ...,
+        quota: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "is_incomplete", b"is_incomplete", "left_unit_s", b"left_unit_s", "refused_ms", b"refused_ms", "spared_allocation_ids", b"spared_allocation_ids", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available_unit_s", b"available_unit_s", "budget", b"budget", "calls_unit_s", b"calls_unit_s", "committed_unit_s", b"committed_unit_s", "delegated_unit_s", b"delegated_unit_s", "ends_ms", b"ends_ms", "holders", b"holders", "holders_left_out", b"holders_left_out", "is_incomplete", b"is_incomplete", "left_unit_s", b"left_unit_s", "quota", b"quota", "refused_ms", b"refused_ms", "spared_allocation_ids", b"spared_allocation_ids", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BudgetUsage: _TypeAlias = BudgetUsage  # noqa: Y015
+
+@_typing.final
+class BudgetHolder(_message.Message):
+    """An allocation that has committed part of a budget."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    COMMITTED_UNIT_S_FIELD_NUMBER: _builtins.int
+    ENDS_MS_FIELD_NUMBER: _builtins.int
+    allocation_id: _builtins.int
+    agent_id: _builtins.str
+    workflow_id: _builtins.str
+    committed_unit_s: _builtins.int
+    """What it has yet to spend in the budget's period or window, in unit-seconds."""
+    ends_ms: _builtins.int
+    """The end of the allocation."""
+    def __init__(
+        self,
+        *,
+        allocation_id: _builtins.int = ...,
+        agent_id: _builtins.str = ...,
+        workflow_id: _builtins.str = ...,
+        committed_unit_s: _builtins.int = ...,
+        ends_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allocation_id", b"allocation_id", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BudgetHolder: _TypeAlias = BudgetHolder  # noqa: Y015
 
 @_typing.final
 class DelegationUsage(_message.Message):
@@ -1435,6 +1504,7 @@ class GetQuotaUsageRequest(_message.Message):
     AGENT_TYPE_FIELD_NUMBER: _builtins.int
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    WITH_COMMITMENTS_FIELD_NUMBER: _builtins.int
     agent_type: _builtins.str
     """The name of the quota."""
     at_index: _builtins.int
@@ -1443,16 +1513,19 @@ class GetQuotaUsageRequest(_message.Message):
     """
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
+    with_commitments: _builtins.bool
+    """Whether to include `budgets_above`, and the `holders` of each budget."""
     def __init__(
         self,
         *,
         agent_type: _builtins.str = ...,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
+        with_commitments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "at_index", b"at_index", "at_time_ms", b"at_time_ms", "with_commitments", b"with_commitments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

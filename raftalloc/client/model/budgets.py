@@ -75,7 +75,7 @@ class BudgetStatus:
         budget: Budget text, such as "100h/month".
         amount: Amount allowed per period.
         spent: Amount consumed.
-        left: Amount remaining.
+        left: Amount not yet spent. It includes `committed`, so new work can use only `available`.
         renews_at: When the next period starts or a rolling window next frees budget.
         spent_by: When the budget runs out at the current rate; None if not in this period.
         committed: The part of `left` that live allocations will spend, or that is held or committed for API calls.
@@ -83,6 +83,8 @@ class BudgetStatus:
         is_incomplete: Whether a new budget still lacks the spending of its period before it was set.
         spared_allocation_ids: Up to 20 allocations without a duration that go on because the budget
             was already spent when it was set.
+        available: What new work can use: `left` less `committed` and `delegated`, and at least 0.
+        delegated: The uncommitted part of `left` that only the holders of a delegation's token can use.
     """
 
     kind: str
@@ -96,6 +98,8 @@ class BudgetStatus:
     workflow: str = ""
     is_incomplete: bool = False
     spared_allocation_ids: tuple[int, ...] = ()
+    available: float = 0.0
+    delegated: float = 0.0
 
     @classmethod
     def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetStatus:
@@ -113,6 +117,8 @@ class BudgetStatus:
             workflow=use.workflow,
             is_incomplete=use.is_incomplete,
             spared_allocation_ids=tuple(use.spared_allocation_ids),
+            available=use.available_unit_s / unit_size,
+            delegated=use.delegated_unit_s / unit_size,
         )
 
 

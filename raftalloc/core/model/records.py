@@ -197,20 +197,37 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetUse:
-    """A budget's balance, in unit-seconds.
+class BudgetFigures:
+    """A budget at one time, in unit-seconds.
 
-    `ends_ms` is the end of the period or rolling step. `zero_ms` is the projected exhaustion time.
-    `committed` is the part of `left` that live allocations will spend or that calls hold. `spared_ids`
-    lists some of the allocations that go on because the budget was spent when it was set.
+    Attributes:
+        left: The budget less `spent`. It is negative if the budget is overspent.
+        committed: What live allocations will spend, and `for_calls`.
+        for_calls: What is held for calls in flight, or committed to background calls.
+        delegated: What delegations keep for the holders of their tokens, beyond `committed`.
+        available: What new work can use: `left` less `committed` and `delegated`, and at least 0.
+        ends_ms: The end of the period, or the next time that a rolling window restores something.
+    """
+
+    spent: int
+    left: int
+    committed: int
+    for_calls: int
+    delegated: int
+    available: int
+    ends_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetUse(BudgetFigures):
+    """A budget and its figures.
+
+    `zero_ms` is the projected exhaustion time. `spared_ids` lists some of the allocations that go on
+    because the budget was spent when it was set.
     """
 
     budget: Budget
-    spent: int
-    left: int
-    ends_ms: int
     zero_ms: int
-    committed: int = 0
     workflow: str = ""
     is_incomplete: bool = False
     spared_ids: tuple[int, ...] = ()

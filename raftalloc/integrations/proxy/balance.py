@@ -54,7 +54,12 @@ def _workflow_budgets(usage: QuotaUsage, account: str) -> list[BudgetUsage]:
     """Return a workflow's budgets, which the cluster tracks only once it has spent something."""
     tracked = [each for each in usage.workflow_budgets if each.workflow == account]
     return tracked or [
-        BudgetUsage(budget=each, left_unit_s=each.amount_unit_s, workflow=account)
+        BudgetUsage(
+            budget=each,
+            left_unit_s=each.amount_unit_s,
+            available_unit_s=each.amount_unit_s,
+            workflow=account,
+        )
         for each in usage.allowance.workflow_budgets
     ]
 
@@ -67,8 +72,12 @@ def _describe(quota: str, workflow: str, budget: BudgetStatus) -> JsonObject:
         "workflow": workflow if budget.workflow else None,
         "amount": budget.amount,
         "spent": budget.spent,
+        "committed": budget.committed,
+        "delegated": budget.delegated,
+        "available": budget.available,
         "held": budget.committed,
         "left": budget.left,
         "incomplete": budget.is_incomplete,
         "renews_at": budget.renews_at and budget.renews_at.isoformat(),
+        "runs_out_at": budget.spent_by and budget.spent_by.isoformat(),
     }

@@ -18,9 +18,11 @@ from raftalloc.core.quota.agent_types import merged_type
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 from raftalloc.server import validation
+from raftalloc.server.budget_holders import BudgetHolders
 from raftalloc.server.convert import quotas
 from raftalloc.server.edits.in_flight import quota_subject
 from raftalloc.server.edits.quotas import check_quota_patch, resolve_quota
+from raftalloc.server.servicers.spending import find_account
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service.reads.past_states import LogPosition
 
@@ -46,6 +48,8 @@ INLINE_ALLOCATIONS_MAX: Final = 100_000
 loop (about 60 us per quota). Larger listings run in the query worker so that they cannot stall
 the leader.
 """
+HELD_WORKFLOWS_MAX: Final = 3
+"""The workflows whose budgets list their holders. Each takes a pass over the allocations."""
 LIST_PATH: Final = "/raftalloc.api.v1.Quotas/ListQuotas"
 
 
@@ -79,7 +83,19 @@ class QuotasServicer:
         response = quotas_pb2.GetQuotaUsageResponse(
             quota=usage, defaults=self._defaults, index=self._engine.index
         )
-        await self._add_outlook([response.quota], call)
+        if not request.with_commitments:
+            await self._add_outlook([response.quota], call)
+            return response
+        above = _quotas_above(self._engine.state, name)
+        await self._add_outlook([response.quota, *above], call)
+        for each in above:
+            for budget in each.budgets:
+                budget.quota = each.agent_type
+            response.quota.budgets_above.extend(each.budgets)
+        state = self._engine.state
+        now_ms = self._spending.now_ms if self._spending else state.now_ms
+        if call.scope.covers(state, name):  # The quota may have moved during the wait.
+            _add_holders(state, response.quota, call.view(state), now_ms)
         return response
 
     async def PreviewQuota(
@@ -134,9 +150,11 @@ class QuotasServicer:
         return response
 
     async def _add_outlook(self, listed: Sequence[quotas_pb2.QuotaUsage], call: Call) -> None:
-        budgeted = [each for each in listed if each.budgets]
+        budgeted = [each for each in listed if each.budgets or each.workflow_budgets]
         if self._spending is not None and budgeted:
-            rows = [self._engine.state.quotas.row(each.agent_type) for each in budgeted]
+            rows = [
+                self._engine.state.quotas.row(each.agent_type) for each in budgeted if each.budgets
+            ]
             await self._spending.refresh_projections(rows, (call.timeout_seconds or inf) / 2)
             self._spending.annotate(budgeted)
 
@@ -187,6 +205,33 @@ class QuotasServicer:
             },
             ancestors=_list_ancestors(view, records, workflow_id) if view else (),
         )
+
+
+def _quotas_above(state: State, name: str) -> list[quotas_pb2.QuotaUsage]:
+    """Return the quotas with a budget above one, nearest first, as a tenant may see them."""
+    tree = state.quotas
+    _, *rows = tree.chain(tree.charged_row(name))
+    records = (views.quota(state, tree.names[row]) for row in rows if state.budgets.stored(row))
+    return [quotas.ancestor_to_proto(record, ()) for record in records if record]
+
+
+def _add_holders(
+    state: State, quota: quotas_pb2.QuotaUsage, view: TenantView | None, now_ms: int
+) -> None:
+    """Name the allocations under a quota that hold the commitments of its budgets, and of those above."""
+    row = state.quotas.row(quota.agent_type)
+    of_workflows = [each for each in quota.workflow_budgets if each.committed_unit_s]
+    workflows = list(dict.fromkeys(each.workflow for each in of_workflows))[:HELD_WORKFLOWS_MAX]
+    budgets = [each for each in (*quota.budgets, *quota.budgets_above) if each.committed_unit_s]
+    budgets += [each for each in of_workflows if each.workflow in workflows]
+    if row < 0 or not budgets:
+        return
+    holders = BudgetHolders(state, row, view, now_ms)
+    for usage in budgets:
+        owner = state.quotas.row(usage.quota) if usage.quota else row
+        if account := find_account(state, owner, usage):
+            largest, usage.holders_left_out = holders.largest(owner, account, usage.workflow)
+            usage.holders.extend(map(quotas.holder_to_proto, largest))
 
 
 def _list_ancestors(

@@ -21,9 +21,11 @@ from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quotas.periods import ROLLING
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED
+from raftalloc.core.query.budget_figures import budget_figures
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError
 from raftalloc.server.convert.costs import prices_to_proto
+from raftalloc.server.convert.quotas import set_figures
 from raftalloc.service.reads.past_states import ReaderError
 from raftalloc.telemetry.bill_metrics import BillSample
 from raftalloc.telemetry.logs import get_logger
@@ -61,8 +63,23 @@ def budget_balances(state: State, rows: Iterable[int], now_ms: int) -> Iterator[
             providers.setdefault(kind, []).append(name)
     for row in work.counted(rows, 1):
         for account in work.counted(state.budgets.by_row.get(row, ()), 20):
-            balance = BudgetBalance.of(state.quotas.names[row], account, now_ms)
+            balance = _balance(state, row, account, now_ms)
             yield balance._replace(providers=providers.get(balance.kind, ()))
+
+
+def _balance(state: State, row: int, account: Account, now_ms: int) -> BudgetBalance:
+    balance = BudgetBalance.of(state.quotas.names[row], account, now_ms)
+    return balance.with_figures(budget_figures(state, row, account, now_ms))
+
+
+def find_account(state: State, row: int, usage: quotas_pb2.BudgetUsage) -> Account | None:
+    """Return the account of a listed budget, or None if the budget has changed since it was listed."""
+    budget = usage.budget
+    listed = (budget.kind, budget.period, budget.length_ms), budget.amount_unit_s
+    accounts = state.budgets.stored(row, usage.workflow)
+    return next(
+        (each for each in accounts if (each.budget.key, each.budget.amount) == listed), None
+    )
 
 
 class SpendingMonitor:
@@ -114,7 +131,8 @@ class SpendingMonitor:
         work.spend(150)
         key = quota, account.budget.kind
         calls = self._calls.get(key, RecentCalls())
-        balance = BudgetBalance.of(quota, account, now_ms)
+        state = self._engine.state
+        balance = _balance(state, state.quotas.row(quota), account, now_ms)
         return project(balance, self._patterns.get(key), calls, now_ms).exhausted_ms
 
     def refused_ms(self, quota: str, account: Account, now_ms: int) -> int:
@@ -126,16 +144,18 @@ class SpendingMonitor:
         return at_ms if at_ms and now_ms < account.period_end_ms(at_ms) else 0
 
     def annotate(self, listed: Iterable[quotas_pb2.QuotaUsage]) -> None:
-        """Add the projection and the last refusal to each budget of a response."""
+        """Bring each budget of a response up to the present, and add its projection and last refusal."""
         self._engine.encode_applied()
         state = self._engine.state
         now_ms = self.now_ms
         for quota in listed:
             name = quota.agent_type
-            accounts = state.budgets.by_row.get(state.quotas.row(name), ())
-            # A listing from the query worker can predate a change to the budgets.
-            if [each.budget.kind for each in accounts] == [b.budget.kind for b in quota.budgets]:
-                for usage, account in zip(quota.budgets, accounts, strict=True):
+            row = state.quotas.row(name)
+            for usage in (*quota.budgets, *quota.workflow_budgets):
+                if not (account := find_account(state, row, usage)):
+                    continue
+                set_figures(usage, budget_figures(state, row, account, now_ms, usage.workflow))
+                if not usage.workflow:
                     usage.spent_at_ms = self.exhaustion_ms(name, account, now_ms)
                     usage.refused_ms = self.refused_ms(name, account, now_ms)
 

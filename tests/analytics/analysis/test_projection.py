@@ -109,6 +109,15 @@ def hours_left(hourly, left, rate=0):
     return project(budget, fit_pattern(hourly, 0), RecentCalls(), 0).exhausted_ms / HOUR_MS
 
 
+def test_allocations_are_expected_to_spend_what_they_have_committed():
+    pattern = fit_pattern(np.full(72, 6.0), 0)
+    budget = BudgetBalance("a", "cpu", periods.MONTH, 1000 * HOUR_MS, [], 0, 10, 120 * HOUR_MS, 0)
+    assert not project(budget, pattern, RecentCalls(), 0).exhausted_ms
+    committed = budget._replace(committed=900 * HOUR_MS)
+    hours = project(committed, pattern, RecentCalls(), 0).exhausted_ms / HOUR_MS
+    assert hours == pytest.approx(90 + 100 / 6, abs=0.1)
+
+
 def test_sparse_spending_at_random_hours_is_projected_by_its_mean():
     hourly = np.zeros((28, 24))
     hourly[np.arange(28), np.arange(28) ** 3 % 23] = 24

@@ -49,6 +49,7 @@ def warnings(caplog):
 def expect_budget(team, spent, committed):
     def read():
         (budget,) = team.manager.get_quota_usage(team.name).budgets
+        assert budget.available == pytest.approx(max(budget.left - budget.committed, 0))
         return budget.spent, budget.committed
 
     eventually(read, pytest.approx((float(spent), committed), abs=1e-5))

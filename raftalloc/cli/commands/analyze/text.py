@@ -198,31 +198,26 @@ def print_forecast(response: analytics_pb2.ForecastResponse) -> None:
         for each in response.pools
     ]
     _table("By pool", ("KIND", "POOL", "IN SERVICE#", "PEAK#", "UNIT", "OUTLOOK"), parts)
+    _print_budgets(response.budgets)
+
+
+def _print_budgets(budgets: Sequence[analytics_pb2.BudgetForecast]) -> None:
+    figures = ["budget", "spent", "committed", "available"]
+    if any(each.delegated_hours for each in budgets):
+        figures.insert(-1, "delegated")
     rows = [
         (
             each.quota,
             each.kind,
-            each.period,
-            charts.bar(each.left_hours, each.budget_hours, 10),
-            format_number(each.left_hours),
-            format_number(each.budget_hours),
-            *(_time(at) for at in (each.exhausted_ms, each.earliest_exhausted_ms, each.renews_ms)),
+            output.format_duration(each.length_ms) if each.length_ms else each.period,
+            *(format_number(getattr(each, f"{name}_hours")) for name in figures),
+            *map(_time, (each.exhausted_ms, each.earliest_exhausted_ms, each.next_renewal_ms)),
             each.basis,
         )
-        for each in response.budgets
+        for each in budgets
     ]
-    columns = (
-        "QUOTA",
-        "KIND",
-        "PERIOD",
-        "",
-        "LEFT#",
-        "OF#",
-        "RUNS OUT",
-        "EARLIEST",
-        "RENEWS",
-        "BASIS",
-    )
+    amounts = (f"{name.upper()}#" for name in figures)
+    columns = ("QUOTA", "KIND", "PERIOD", *amounts, "RUNS OUT", "EARLIEST", "RENEWS", "BASIS")
     _table("Budgets, in unit-hours, tokens or money", columns, rows)
 
 

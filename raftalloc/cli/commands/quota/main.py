@@ -105,7 +105,7 @@ def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> 
 @read_command
 def show_quota(connection: Connection, agent_type: AgentType) -> None:
     """Show the usage and settings of a quota."""
-    request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
+    request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type, with_commitments=True)
     response = connection.call(lambda client: client.quotas.get_quota_usage(request))
     connection.show(response, lambda: _print_quota(response.quota))
     _warn_about_kinds(connection, [definition_from_usage(response.quota, agent_type)])
@@ -504,6 +504,7 @@ def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
     for label, value in format_settings(quota.allowance):
         output.print_line(f"{label}: {value}")
     tables.print_budgets([quota])
+    tables.print_holders(quota)
     rule.show_rules([quota])
 
 

@@ -63,7 +63,22 @@ _OPTIONAL_COLUMNS: Final = (
 )  # fmt: skip
 _TITLES: Final = ("QUOTA", "LIVE#", "SHARE#", "FACTOR#", *(title for title, _ in KIND_COLUMNS))
 
-_BUDGET_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS")
+_BUDGET_COLUMNS: Final = (
+    "BUDGET OF", "KIND", "BUDGET", "SPENT#", "COMMITTED#", "DELEGATED#", "AVAILABLE#", "RUNS OUT", "RENEWS",
+)  # fmt: skip
+_PIPED_BUDGET_COLUMNS: Final = (
+    "BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS", "COMMITTED#", "AVAILABLE#", "DELEGATED#",
+)  # fmt: skip
+"""Scripts may read these by position, so only append."""
+_OPTIONAL_BUDGET_COLUMNS: Final = (
+    "COMMITTED",
+    "SPENT",
+    "BUDGET",
+    "DELEGATED",
+    "RUNS OUT",
+    "RENEWS",
+)
+_HOLDER_COLUMNS: Final = ("ID#", "AGENT", "WORKFLOW", "COMMITTED#", "ENDS")
 
 
 _DELEGATION_COLUMNS: Final = (
@@ -212,22 +227,23 @@ def print_budgets(
 ) -> None:
     """Print the budgets and delegations of the quotas, if any."""
     format_time = partial(output.format_relative_time, is_past_state=is_past_state)
-    rows = [
-        _budget_row(quota.agent_type, usage, format_time)
-        for quota in quotas
-        for usage in (*quota.budgets, *quota.workflow_budgets)
+    budgets = [(quota.agent_type, usage) for quota in quotas for usage in _budgets_of(quota)]
+    is_delegated = any(usage.delegated_unit_s for _, usage in budgets)
+    budget_columns = [
+        title
+        for title in (_BUDGET_COLUMNS if output.is_brief() else _PIPED_BUDGET_COLUMNS)
+        if is_delegated or title != "DELEGATED#"
     ]
+    cells = (_budget_cells(name, usage, format_time) for name, usage in budgets)
+    rows = [[each[title] for title in budget_columns] for each in cells]
     delegation_rows = [
         row
         for quota in quotas
         for delegation in quota.delegations
         for row in _delegation_rows(quota.agent_type, delegation, format_time)
     ]
-    budget_columns = (*_BUDGET_COLUMNS, "COMMITTED#") if output.is_brief() else _BUDGET_COLUMNS
     for table in (
-        output.table(
-            "", budget_columns, rows, ("BUDGET", "RUNS OUT", "SPENT", "RENEWS", "COMMITTED")
-        ),
+        output.table("", budget_columns, rows, _OPTIONAL_BUDGET_COLUMNS),
         output.table("", _DELEGATION_COLUMNS, delegation_rows, ("UNTIL", "SOURCE", "LIVE")),
     ):
         if table.rows:
@@ -245,8 +261,49 @@ def print_budgets(
             {each.workflow for each in quota.workflow_budgets}
         ):
             output.print_line(
-                f"{quota.agent_type}: {hidden} workflows that spent less are not shown"
+                f"{quota.agent_type}: {hidden} workflows with more available are not shown"
             )
+
+
+def _budgets_of(quota: quotas_pb2.QuotaUsage) -> tuple[quotas_pb2.BudgetUsage, ...]:
+    return (*quota.budgets, *quota.workflow_budgets, *quota.budgets_above)
+
+
+def _budget_owner(name: str, usage: quotas_pb2.BudgetUsage) -> str:
+    return f"{name}, workflow {usage.workflow}" if usage.workflow else usage.quota or name
+
+
+def print_holders(quota: quotas_pb2.QuotaUsage) -> None:
+    """Print the allocations that hold each budget's commitment."""
+    for usage in _budgets_of(quota):
+        kind = usage.budget.kind
+        rest = []
+        if usage.holders_left_out:
+            rest.append(output.pluralize(usage.holders_left_out, "more allocation"))
+        if usage.calls_unit_s:
+            rest.append(f"API calls, with {_format_budget_amount(kind, usage.calls_unit_s)}")
+        if not (usage.holders or rest):
+            continue
+        output.print_line("")
+        output.print_wrapped(
+            f"{_format_budget_amount(kind, usage.committed_unit_s)} committed of "
+            f"{kind}={format_budget(usage.budget)} ({_budget_owner(quota.agent_type, usage)})",
+            note=f"allocations outside {quota.agent_type} are not listed" if usage.quota else "",
+        )
+        rows = [
+            (
+                str(each.allocation_id),
+                each.agent_id,
+                each.workflow_id or EMPTY_CELL,
+                _format_budget_amount(kind, each.committed_unit_s),
+                output.format_relative_time(each.ends_ms),
+            )
+            for each in usage.holders
+        ]
+        if rows:
+            output.print_table(output.table("", _HOLDER_COLUMNS, rows, ("ENDS", "WORKFLOW")))
+        if rest:
+            output.print_wrapped(f"{'and' if rows else 'by'} {' and '.join(rest)}")
 
 
 def _delegation_rows(
@@ -267,29 +324,25 @@ def _delegation_rows(
         )
 
 
-def _budget_row(
+def _budget_cells(
     name: str, usage: quotas_pb2.BudgetUsage, format_time: Callable[[int], str]
-) -> tuple[str, ...]:
-    """Build a budget row, projecting when it runs out at the current usage."""
+) -> dict[str, str]:
+    """Return a budget's cells by their column."""
     kind = usage.budget.kind
     share = 100 * usage.spent_unit_s // usage.budget.amount_unit_s
     caveat = ", incomplete" if usage.is_incomplete else ""
-    left = _format_budget_amount(kind, usage.left_unit_s, ROUND_FLOOR)
-    committed = (
-        _format_budget_amount(kind, usage.committed_unit_s) if usage.committed_unit_s else ""
-    )
-    if committed and not output.is_brief():
-        left += f" ({committed} committed)"
-    return (
-        f"{name}, workflow {usage.workflow}" if usage.workflow else name,
-        kind,
-        format_budget(usage.budget),
-        f"{_format_budget_amount(kind, usage.spent_unit_s)} ({share}%{caveat})",
-        left,
-        format_time(usage.spent_at_ms),
-        format_time(usage.ends_ms),
-        *((committed or EMPTY_CELL,) if output.is_brief() else ()),
-    )
+    return {
+        "BUDGET OF": _budget_owner(name, usage),
+        "KIND": kind,
+        "BUDGET": format_budget(usage.budget),
+        "SPENT#": f"{_format_budget_amount(kind, usage.spent_unit_s)} ({share}%{caveat})",
+        "LEFT#": _format_budget_amount(kind, usage.left_unit_s, ROUND_FLOOR),
+        "COMMITTED#": _format_budget_amount(kind, usage.committed_unit_s),
+        "DELEGATED#": _format_budget_amount(kind, usage.delegated_unit_s),
+        "AVAILABLE#": _format_budget_amount(kind, usage.available_unit_s, ROUND_FLOOR),
+        "RUNS OUT": format_time(usage.spent_at_ms),
+        "RENEWS": format_time(usage.ends_ms),
+    }
 
 
 def _format_budget_amount(kind: str, unit_s: int, rounding: str = ROUND_HALF_UP) -> str:

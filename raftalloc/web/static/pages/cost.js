@@ -31,15 +31,16 @@ export default {
       summary: result.data && `${period(result.data.period, zone)}, at the prices of the time`,
       controls: actionButton("Export CSV", reason, () => download("raftalloc-cost.csv", { ...args, report: "cost", search: q })),
       content: [
-        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }), result.data && muted(zone), rowChips()),
+        h("div.controls", quotaSelect(), filterSelect("by", "Group by", GROUPINGS.map((name) => [name, `By ${words(name)}`])), picker, calendar({ month, from, to }, zone), result.data && muted(zone), rowChips()),
         result.data ? report(result.data, by, q) : panel("", loaded(result)),
       ],
     };
   },
 };
 
-function calendar({ month, from, to }) {
-  const today = new Date();
+function calendar({ month, from, to }, timeZone) {
+  // Around the turn of a month, the billing zone and the browser are in different ones.
+  const today = new Date(new Date().toLocaleDateString("en-US", { timeZone }));
   const earlier = Array.from({ length: MONTHS }, (_, back) => new Date(Date.UTC(today.getFullYear(), today.getMonth() - back - 1)).toISOString().slice(0, 7));
   const months = [["", "Month…"], ["this", "This month"], ["last", "Last month"], ...earlier];
   const day = (name, label, value) =>

@@ -1,11 +1,11 @@
 import { h } from "../dom.js";
-import { capitalize, money, number, percent, relative } from "../format.js";
+import { capitalize, number, percent, relative, words } from "../format.js";
 import { route } from "../router.js";
 import { query } from "../store.js";
-import { budgetOwner, budgetTable, ownedBudgets } from "../widgets/budgets.js";
+import { budgetColumns, budgetLegend, budgetOwner, budgetTable, ownedBudgets, runsOutMs } from "../widgets/budgets.js";
 import { chart } from "../widgets/chart.js";
 import { poolSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
-import { badge, empty, link, loaded, meter, moment, muted, notes, panel, quotaLink } from "../widgets/layout.js";
+import { badge, empty, link, loaded, moment, muted, notes, panel } from "../widgets/layout.js";
 import { table } from "../widgets/table.js";
 
 export default {
@@ -33,7 +33,8 @@ function forecasts({ start_ms, step_ms, kinds, pools, budgets, warnings }) {
   const caveats = notes([...warnings, ...explain(young)]);
   const short = kinds.flatMap(({ kind, shortages }) => shortages.map((cause) => ({ kind, cause })));
   const { quota, pool } = route.params;
-  const above = query("quotas", { with_implicit: true }).data?.ancestors.flatMap((each) => ownedBudgets(each, true)) ?? [];
+  const listing = query("quotas", { with_implicit: true });
+  const above = listing.data?.ancestors.flatMap((each) => ownedBudgets(each, true)) ?? [];
   return [
     short.length > 0 && panel("Short now", shortageTable(short), link("bottlenecks", { quota, pool }, "Remedies")),
     known.length > 0
@@ -41,7 +42,7 @@ function forecasts({ start_ms, step_ms, kinds, pools, budgets, warnings }) {
       : panel("Demand", [empty(young.length ? "There is not enough history for a forecast yet." : "There is no past demand for resources to forecast from."), caveats]),
     explain(kinds.filter((kind) => kind.unused)).map((text) => h("p.hint", `${capitalize(text)}.`)),
     pools.length > 0 && panel("By pool and GPU model", poolTable(pools)),
-    (budgets.length > 0 || !above.length) && panel("Budgets", forecastTable(budgets)),
+    (budgets.length > 0 || !above.length) && panel("Budgets", loaded(listing, ({ quotas }) => forecastTable(budgets, quotas)), budgets.length > 0 && budgetLegend()),
     above.length > 0 && panel("Budgets above your quota", budgetTable(above, ["Quota", budgetOwner])),
   ];
 }
@@ -87,20 +88,21 @@ function kindPanel(forecast, startMs, stepMs) {
   return panel([kind, " ", muted(unit)], [picture, [horizon_note, accuracy].map((text) => text && h("p.footnote", text))], outlook(forecast));
 }
 
-function forecastTable(budgets) {
-  if (!budgets.length) return empty("No quota in this view has a budget for its total.", "raftalloc quota set NAME --budget cost=500/month");
-  const amount = ({ unit, budget_hours, left_hours }) => {
-    const format = unit === "cost" ? money : number;
-    return [`${format(left_hours)} of ${format(budget_hours)} `, !unit && muted("unit-hours")];
+/** A forecast is kept for a minute, so the figures come from the list of quotas, as on the other pages. */
+function forecastTable(forecasts, quotas) {
+  const current = new Map(quotas.flatMap((each) => ownedBudgets(each)).map((row) => [JSON.stringify([row.quota, row.budget.kind, words(row.budget.period), row.budget.length_ms]), row]));
+  const rows = forecasts.flatMap((forecast) => {
+    const row = current.get(JSON.stringify([forecast.quota, forecast.kind, forecast.period, forecast.length_ms]));
+    return row ? [{ ...row, forecast }] : [];
+  });
+  if (!rows.length) return empty("No quota in this view has a budget for its total.", "raftalloc quota set NAME --budget cost=500/month");
+  const earliestMs = (row) => {
+    const times = [row.forecast.earliest_exhausted_ms, runsOutMs(row)].filter(Boolean);
+    return times.length && row.left_unit_s > 0 ? Math.max(Math.min(...times), Date.now()) : null;
   };
-  return table(budgets, (_, position) => position, [
-    ["Quota", (row) => quotaLink(row.quota)],
-    ["Budget", (row) => [h("strong", row.kind), " ", muted(row.period === "rolling" ? "rolling" : `per ${row.period}`)]],
-    ["Spent", (row) => meter(row.budget_hours, [[row.budget_hours - row.left_hours, "used"]]), "meter-cell"],
-    ["Left", amount, "number"],
-    ["Runs out", (row) => (row.left_hours <= 0 ? h("strong", "exhausted") : row.exhausted_ms ? h("strong", moment(row.exhausted_ms)) : muted("not expected")), "number"],
-    ["At the earliest", (row) => moment(row.earliest_exhausted_ms), "number"],
-    ["Renews", (row) => moment(row.renews_ms), "number"],
-    ["Based on", (row) => row.basis],
+  return table(rows, (_, position) => position, [
+    ["Quota", budgetOwner],
+    ...budgetColumns(rows).toSpliced(-1, 0, ["At the earliest", (row) => moment(earliestMs(row)), "number", earliestMs]),
+    ["Based on", (row) => row.forecast.basis],
   ]);
 }

@@ -3,7 +3,7 @@ import { DAY, amount, capitalize, count, number, percent, unit } from "../format
 import { route, url } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
-import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
+import { budgetLegend, budgetNotices, budgetOwner, budgetTable, budgetWorkflow, holderPanels, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { empty, facts, fullTime, loaded, muted, noticeList, panel, stacked } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { table } from "../widgets/table.js";
@@ -17,7 +17,7 @@ export default {
   parent: "quotas",
   hasHistory: true,
   view({ name = "root" }) {
-    const result = queryAt("quota", { agent_type: name });
+    const result = queryAt("quota", { agent_type: name, with_commitments: true });
     if (!result.data) return { title: name, content: panel("", loaded(result)) };
     const { quota, settings } = result.data;
     const fleet = queryAt("utilization").data;
@@ -25,7 +25,7 @@ export default {
     offered.push(...(fleet?.gpu_models ?? []).map(modelKind).filter((kind) => /^gpu:[a-z0-9./-]+$/.test(kind)));
     const listing = queryAt("quotas", { with_implicit: true }).data;
     const waiting = listing?.waiting_counts[name];
-    const applicable = applicableBudgets(quota, listing);
+    const applicable = [...ownedBudgets(quota), ...quota.budgets_above.map((row) => ({ ...row, isHidden: isHidden(row.quota, listing) }))];
     const reason = obstacle("manage_quotas", { quota: name });
     const use = !route.at && query("tokens", { last_ms: 30 * DAY, by: "provider", under: name }).data;
     const hasCalls = use?.groups?.length > 0;
@@ -41,8 +41,11 @@ export default {
         noticeList([...priceNotices(name), ...budgetNotices(applicable), ...workflowNotices(workflowBudgets(quota), name)]),
         hasCalls && spendingTiles(use, name),
         (quota.kinds.length > 0 || !hasCalls) && panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
-        h("div.grid.main-side", panel("Budgets", budgets(name, applicable)), panel("Settings", settingList(quota, settings, listing))),
+        panel("Budgets", budgets(name, applicable), applicable.length > 0 && budgetLegend()),
+        holderPanels(name, applicable),
         quota.workflows_count > 0 && panel("Workflow budgets", budgetTable(quota.workflow_budgets, ["Workflow", budgetWorkflow]), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
+        holderPanels(name, workflowBudgets(quota)),
+        panel("Settings", settingList(quota, settings, listing)),
       ],
     };
   },
@@ -53,7 +56,7 @@ const modelKind = (model) => `gpu:${model.trim().toLowerCase().replace(/[ _-]+/g
 function usage({ kinds }) {
   if (!kinds.length) return empty("This quota has no resource limits and holds no resources.");
   const available = ({ kind, available, limiting_ancestor, ancestor_limit }) =>
-    limiting_ancestor && stacked(amount(kind, Math.max(available, 0)), [h("bdi", limiting_ancestor), ` has a limit of ${amount(kind, ancestor_limit)}`]);
+    limiting_ancestor && stacked(amount(kind, Math.max(available, 0)), [" ", h("bdi", limiting_ancestor), ` has a limit of ${amount(kind, ancestor_limit)}`]);
   return table(kinds, ({ kind }) => kind, [
     ["Kind", ({ kind }) => [h("strong", kind), " ", muted(unit(kind))]],
     ...usageColumns((row) => row),
@@ -61,17 +64,7 @@ function usage({ kinds }) {
   ]);
 }
 
-/** Returns the budgets of a quota and of those above it, which bind it too. */
-function applicableBudgets(quota, { quotas = [], ancestors = [] } = {}) {
-  const parent = quotas.find((each) => each.agent_type === quota.parent);
-  const above = parent ? applicableBudgets(parent, { quotas, ancestors }) : hiddenBudgets(quota.parent, ancestors);
-  return [...ownedBudgets(quota), ...above];
-}
-
-function hiddenBudgets(name, ancestors) {
-  const quota = ancestors.find((each) => each.agent_type === name);
-  return quota ? [...ownedBudgets(quota, true), ...hiddenBudgets(quota.parent, ancestors)] : [];
-}
+const isHidden = (name, listing) => !listing?.quotas.some((each) => each.agent_type === name);
 
 function budgets(name, rows) {
   if (!rows.length) return empty("No budget limits this quota's total.", "raftalloc quota set NAME --budget cost=500/month");
@@ -79,9 +72,8 @@ function budgets(name, rows) {
 }
 
 function settingList(quota, settings, listing) {
-  const isHidden = listing && !listing.quotas.some((each) => each.agent_type === quota.parent);
   return facts([
-    ["Parent", quota.parent && budgetOwner({ quota: quota.parent, isHidden })],
+    ["Parent", quota.parent && budgetOwner({ quota: quota.parent, isHidden: isHidden(quota.parent, listing) })],
     ["Weight", number((quota.weight_now ?? quota.weight) / 1000)],
     ["Dominant share", percent(quota.share_millionths / 1e6)],
     ["Bursting until", fullTime(quota.burst_until_ms)],

@@ -4,7 +4,7 @@ import { amount, count, matches, number, percent, sortKinds, unit } from "../for
 import { route } from "../router.js";
 import { queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
-import { budgetMeter, budgetPeriod, spentShare } from "../widgets/budgets.js";
+import { budgetAmount, budgetMeter, budgetPeriod, takenShare } from "../widgets/budgets.js";
 import { filterBox, filterSelect } from "../widgets/inputs.js";
 import { badge, empty, legend, link, loaded, meter, muted, panel, quotaLink } from "../widgets/layout.js";
 import { createQuota } from "../widgets/quota-form.js";
@@ -118,6 +118,11 @@ function flatten(quotas, search) {
   return visit(null, 0);
 }
 
+function budgetLabel(row) {
+  const [spent, committed, available] = [row.spent_unit_s, row.committed_unit_s, row.available_unit_s].map((each) => budgetAmount(row, each));
+  return [`${row.budget.kind} per ${budgetPeriod(row.budget)}: ${available} available`, h("br"), `${spent} spent, ${committed} committed`];
+}
+
 function treeTable(rows, kind, waitingCounts) {
   const usageOf = ({ quota }) => (kind ? quota.kinds.find((usage) => usage.kind === kind) : tightest(quota));
   const waiting = ({ quota: { agent_type } }) =>
@@ -125,7 +130,7 @@ function treeTable(rows, kind, waitingCounts) {
   const name = ({ quota, depth }) =>
     h("div.branch", route.params.sort ? {} : { class: depth ? "child" : "", style: { "--depth": depth } }, quotaLink(quota.agent_type), quotaBadges(quota));
   const budgets = ({ quota }) =>
-    quota.budgets.map((each) => budgetMeter(each, `${percent(spentShare(each))} of ${each.budget.kind} per ${budgetPeriod(each.budget)}`));
+    quota.budgets.map((each) => budgetMeter(each, budgetLabel(each)));
   const hasResources = rows.some(({ quota }) => quota.kinds.length);
   return pagedTable(rows, ({ quota }) => quota.agent_type, [
     ["Quota", name],
@@ -133,6 +138,6 @@ function treeTable(rows, kind, waitingCounts) {
     ...(hasResources ? usageColumns(usageOf) : []),
     ["Allocations", ({ quota }) => number(quota.allocations_count), "number"],
     ["Waiting", waiting, "number"],
-    ["Budgets spent", (row) => (row.quota.budgets.length ? budgets(row) : muted("–")), "meter-cell small budgets"],
+    ["Budgets", (row) => (row.quota.budgets.length ? budgets(row) : muted("–")), "meter-cell small budgets", ({ quota }) => (quota.budgets.length ? Math.max(...quota.budgets.map(takenShare)) : null)],
   ]);
 }

@@ -3,7 +3,7 @@ import { DAY, count, duration, isBilled, money, number, period, sum, time, words
 import { route, url } from "../router.js";
 import { query } from "../store.js";
 import { workflowAction } from "../widgets/actions.js";
-import { budgetTable } from "../widgets/budgets.js";
+import { COST_SCALE, budgetTable } from "../widgets/budgets.js";
 import { filterChip, rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
 import { agentLink, outcome, pickParams, rowChips, rowFilters, sizes } from "../widgets/requests.js";
@@ -12,7 +12,6 @@ import { timeline } from "../widgets/timeline.js";
 import { costTile, readCost, tokenTable } from "./tokens.js";
 
 const COLORS = [["borrowed", "waiting"], ["used", "running"], ["lost", "preempted or rejected"], ["reserved", "API calls"]];
-const COST_SCALE = 1e9;
 
 export default {
   title: "Workflow",
@@ -157,7 +156,8 @@ function pastSpending(quota, args) {
   const usage = (budget) => {
     const counts = (row) => row.dimension !== "requests" && ["tokens", `tokens.${row.provider}`].includes(budget.kind);
     const spent_unit_s = budget.kind === "cost" ? cost.total * COST_SCALE : sum(cost.api_usage.filter(counts), (row) => row.count);
-    return { budget, spent_unit_s, left_unit_s: budget.amount_unit_s - spent_unit_s };
+    const left_unit_s = budget.amount_unit_s - spent_unit_s;
+    return { budget, spent_unit_s, left_unit_s, committed_unit_s: 0, delegated_unit_s: 0, available_unit_s: Math.max(left_unit_s, 0) };
   };
   return cost ? quota.allowance.workflow_budgets.filter((budget) => isBilled(budget.kind) && budget.period === "LIFETIME").map(usage) : [];
 }

@@ -1,12 +1,14 @@
 // Tables and notices for the budgets of quotas and workflows.
 
 import { h } from "../dom.js";
-import { HOUR, budget, count, duration, percent, relative, words } from "../format.js";
+import { HOUR, budget, count, duration, isBilled, percent, relative, words } from "../format.js";
 import { now, route } from "../router.js";
 import { query } from "../store.js";
-import { link, meter, moment, muted, quotaLink, sentence } from "./layout.js";
+import { allocationLink, legend, link, meter, moment, muted, panel, quotaLink, sentence, stacked } from "./layout.js";
+import { agentLink } from "./requests.js";
 import { table } from "./table.js";
 
+export const COST_SCALE = 1e9;
 const REFUSAL_MS = HOUR;
 const WORKFLOW_NOTICES_MAX = 3;
 const PRICE_NOTICES_MAX = 3;
@@ -17,7 +19,15 @@ export const ownedBudgets = (quota, isHidden = false) => quota.budgets.map((row)
 
 export const workflowBudgets = (quota) => quota.workflow_budgets.map((row) => ({ ...row, quota: quota.agent_type }));
 
-export const spentShare = (row) => (row.budget.amount_unit_s ? row.spent_unit_s / row.budget.amount_unit_s : 1);
+const shareOf = (row, unitSeconds) => unitSeconds / (row.budget.amount_unit_s || 1);
+
+/** Returns the share of a budget that is not available. It is above 1 if the budget is overspent. */
+export const takenShare = (row) => Math.max(1 - shareOf(row, row.available_unit_s), shareOf(row, row.spent_unit_s));
+
+export const budgetAmount = (row, unitSeconds) => budget(row.budget.kind, unitSeconds).join(" ").trim();
+
+const figures = (row) =>
+  ["spent", "committed", row.delegated_unit_s > 0 && "delegated", "available"].filter(Boolean).map((name) => `${budgetAmount(row, row[`${name}_unit_s`])} ${name}`).join(", ");
 
 export const budgetOwner = (row) => (row.isHidden ? h("bdi.name", row.quota) : quotaLink(row.quota));
 
@@ -36,13 +46,13 @@ const recentBottlenecks = (quota) => (!route.at && queryBottlenecks(REFUSAL_MS, 
 /** Says which budgets refuse work or have passed a warning threshold. */
 export function budgetNotices(rows) {
   const notice = (row) => {
-    const share = spentShare(row);
+    const share = takenShare(row);
     const isRefusing = row.refused_ms > now() - REFUSAL_MS;
     if (!isRefusing && share * 1000 < Math.min(...row.budget.warnings, 1000)) return null;
-    const state = isRefusing ? `refused work ${relative(Math.min(row.refused_ms, now()))}` : `is ${percent(share)} spent`;
+    const state = isRefusing ? `refused work ${relative(Math.min(row.refused_ms, now()))}` : `is ${percent(share)} ${row.delegated_unit_s > 0 ? "taken" : row.committed_unit_s > 0 ? "spent or committed" : "spent"}`;
     const outlook = !isRefusing && share < 1 && row.spent_at_ms > 0 && ` It is expected to run out ${relative(Math.max(row.spent_at_ms, now()))}.`;
     const spared = row.spared_allocation_ids.length > 0 && " Running work without a duration goes on, because the budget was already spent when it was set.";
-    return h("p.note", { role: "status" }, h("strong", `The ${row.budget.kind} budget of `, h("bdi", row.quota), ` ${state}.`), outlook, spared, ` It renews ${relative(row.ends_ms)}.`);
+    return h("p.note", { role: "status" }, h("strong", `The ${row.budget.kind} budget of `, h("bdi", row.quota), ` ${state}.`), ` It has ${figures(row)}.`, outlook, spared, ` It renews ${relative(row.ends_ms)}.`);
   };
   return rows.map(notice);
 }
@@ -53,7 +63,7 @@ export function budgetNotices(rows) {
  */
 export function workflowNotices(rows, quota = "") {
   const refused = recentBottlenecks(quota).flatMap(({ name, kind, workflows }) => workflows.map((workflow) => ({ quota: name, kind, workflow, state: "refused work in the last hour" })));
-  const exhausted = rows.filter((row) => row.left_unit_s <= 0).map((row) => ({ ...row, kind: row.budget.kind, state: "is exhausted" }));
+  const exhausted = rows.filter((row) => row.available_unit_s <= 0).map((row) => ({ ...row, kind: row.budget.kind, state: row.left_unit_s > 0 ? "is fully committed" : "is exhausted" }));
   const stopped = [...Map.groupBy([...refused, ...exhausted], (each) => JSON.stringify([each.quota, each.kind, workflowId(each.workflow)])).values()];
   const notice = ([each]) =>
     h("p.note", { role: "status" }, h("strong", `The ${each.kind} budget of workflow `, budgetWorkflow(each), ` ${each.state}.`), " Each workflow in ", h("bdi", each.quota), " has its own.");
@@ -70,22 +80,61 @@ export function priceNotices(quota = "") {
   return [...unpriced.slice(0, PRICE_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more model")}.`)];
 }
 
+export const budgetLegend = () => legend([["used", "spent"], ["reserved", "committed"], ["heat-0", "available"]]);
+
 export function budgetMeter(row, label) {
-  const share = spentShare(row);
-  return meter(row.budget.amount_unit_s, [[row.spent_unit_s, share >= 1 ? "lost" : share >= 0.8 ? "borrowed" : "used"]], label);
+  const share = takenShare(row);
+  const segments = [[row.spent_unit_s, share >= 1 ? "lost" : share >= 0.8 ? "borrowed" : "used"], [row.committed_unit_s, "reserved"], [row.delegated_unit_s, "lent"]];
+  return h("div", { title: figures(row) }, meter(row.budget.amount_unit_s, segments, label ?? percent(share)));
 }
 
-export function budgetTable(rows, ...leading) {
-  const spent = ({ budget: { kind, amount_unit_s }, spent_unit_s, is_incomplete }) => {
-    const [total, name] = budget(kind, amount_unit_s);
-    return [`${budget(kind, spent_unit_s)[0]} of ${total} `, muted(name), is_incomplete && muted(", earlier spending not yet counted")];
+/** Returns the time at which a budget is expected to be spent, or null if it lasts. */
+export const runsOutMs = (row) => (row.spent_at_ms ? Math.max(row.spent_at_ms, now()) : null);
+
+function runsOut(row) {
+  if (row.left_unit_s <= 0) return h("strong", "exhausted");
+  return row.available_unit_s > 0 ? moment(runsOutMs(row)) : stacked(moment(runsOutMs(row)), "none available");
+}
+
+/** Returns the number that `budget` shows. Only that of a resource is read from the text, which is never abbreviated. */
+const shownNumber = (kind, unitSeconds) => (isBilled(kind) ? unitSeconds / (kind === "cost" ? COST_SCALE : 1) : Number(budget(kind, unitSeconds)[0].replaceAll(",", "")));
+
+/** The columns of every table of budgets. Amounts of different kinds sort by their number. */
+export function budgetColumns(rows) {
+  const figure = (title, name, present = (text) => text) => [title, (row) => present(budget(row.budget.kind, row[name])[0], row), "number", (row) => shownNumber(row.budget.kind, row[name])];
+  return [
+    ["Budget", (row) => stacked(h("strong", row.budget.kind), `${budgetAmount(row, row.budget.amount_unit_s)} per ${budgetPeriod(row.budget)}`)],
+    ["Taken", (row) => budgetMeter(row), "meter-cell small", takenShare],
+    figure("Spent", "spent_unit_s", (text, row) => (row.is_incomplete ? stacked(text, "earlier spending not yet counted") : text)),
+    figure("Committed", "committed_unit_s"),
+    rows.some((row) => row.delegated_unit_s > 0) && figure("Delegated", "delegated_unit_s"),
+    figure("Available", "available_unit_s", (text) => h("strong", text)),
+    ["Runs out", runsOut, "number", (row) => (row.left_unit_s <= 0 ? 0 : runsOutMs(row))],
+    ["Renews", (row) => [moment(row.ends_ms), row.budget.period === "LIFETIME" && row.ends_ms > 0 && muted(" if idle")], "number", (row) => row.ends_ms || null],
+  ];
+}
+
+export const budgetTable = (rows, ...leading) => table(rows, (_, position) => position, [...leading, ...budgetColumns(rows)]);
+
+/** Lists the allocations under the quota `name` that hold each budget's commitment. */
+export function holderPanels(name, rows) {
+  const holders = (row) =>
+    table(row.holders, (each) => each.allocation_id, [
+      ["Allocation", (each) => allocationLink(each.allocation_id), "", (each) => each.allocation_id],
+      ["Agent", (each) => agentLink(each.agent_id)],
+      row.holders.some((each) => each.workflow_id) && ["Workflow", (each) => (each.workflow_id ? budgetWorkflow({ workflow: each.workflow_id }) : muted("–"))],
+      ["Committed", (each) => budgetAmount(row, each.committed_unit_s), "number", (each) => each.committed_unit_s],
+      ["Ends", (each) => moment(each.ends_ms), "number", (each) => each.ends_ms],
+    ]);
+  const view = (row) => {
+    const rest = [
+      row.holders_left_out > 0 && `${count(row.holders_left_out, "more allocation")} not shown.`,
+      row.calls_unit_s > 0 && `API calls have committed ${budgetAmount(row, row.calls_unit_s)}.`,
+      row.quota !== name && "Allocations of other quotas are not listed.",
+    ].filter(Boolean);
+    const title = h("span", `Committed ${row.budget.kind} of `, row.workflow && "workflow ", h("bdi", row.workflow || row.quota));
+    const total = muted(`${budgetAmount(row, row.committed_unit_s)} of ${budgetAmount(row, row.budget.amount_unit_s)} per ${budgetPeriod(row.budget)}`);
+    return panel(title, [row.holders.length > 0 && holders(row), rest.length > 0 && h("p.footnote", rest.join(" "))], total);
   };
-  return table(rows, (_, position) => position, [
-    ...leading,
-    ["Budget", (row) => [h("strong", row.budget.kind), " ", muted(`per ${budgetPeriod(row.budget)}`)]],
-    ["Spent", (row) => budgetMeter(row), "meter-cell"],
-    ["Amount", spent, "number"],
-    ["Runs out", (row) => (row.left_unit_s <= 0 ? "exhausted" : moment(row.spent_at_ms && Math.max(row.spent_at_ms, now()))), "number"],
-    ["Renews", (row) => [moment(row.ends_ms), row.budget.period === "LIFETIME" && row.ends_ms > 0 && muted(" if idle")], "number"],
-  ]);
+  return rows.filter((row) => row.holders.length || row.holders_left_out || row.calls_unit_s).map(view);
 }
