@@ -18,8 +18,8 @@ from raftalloc.core.quota.agent_types import merged_type
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 from raftalloc.server import validation
-from raftalloc.server.budget_holders import BudgetHolders
 from raftalloc.server.convert import quotas
+from raftalloc.server.convert.budget_holders import BudgetHolders
 from raftalloc.server.edits.in_flight import quota_subject
 from raftalloc.server.edits.quotas import check_quota_patch, resolve_quota
 from raftalloc.server.servicers.spending import find_account

@@ -7,7 +7,7 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model.commands import DelegateBudget
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.query.budget_figures import budget_figures
-from raftalloc.server.budget_holders import HOLDERS_LISTED_MAX, BudgetHolders
+from raftalloc.server.convert.budget_holders import HOLDERS_LISTED_MAX, BudgetHolders
 from tests.core.quota.support import HOUR
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, node
