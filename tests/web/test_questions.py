@@ -122,14 +122,14 @@ def test_an_ended_workflow_is_found_with_its_timeline_usage_and_budget(site):
     expect(main.locator('.track i[title^="2,000,000 tokens"]')).to_have_count(1)
     expect(figure(main, "Cost")).to_have_text("4.00")
     expect(cells(main, "Output")).to_have_text("500,000")
-    expect(panel(main, "Budget")).to_contain_text("4.00 of 10.00")
+    expect(cells(panel(main, "Budget"), "Available")).to_have_text("6.00")
 
 
 def test_a_workflow_without_a_balance_is_compared_with_its_budget(site):
     """A budget that is set afterwards has no balance, like one that expired after an idle day."""
     site.run(call_llm(site.manager.client, "late", "old", provider="openai", input_tokens=1000))
     site.run(site.manager.set_quota("late", {}, workflow_budgets={"tokens.openai": "4000"}))
-    expect(cells(site.visit("workflow", id="old"), "Spent")).to_have_text("25%")
+    expect(cells(site.visit("workflow", id="old"), "Taken")).to_have_text("25%")
 
 
 def test_ended_work_shows_its_request_and_the_operator_who_ended_it(site):
@@ -279,7 +279,7 @@ def test_a_tenant_gets_its_own_answers_and_no_others(site):
     page = site.sign_in(site.issue_token("analyst", "viewer", quota="risk")[0])
     expect(page.locator(".user")).to_contain_text("analyst")
     main = site.visit("workflow", page, id=FLOW)
-    expect(panel(main, "Budget")).to_contain_text("4.00 of 10.00")
+    expect(cells(panel(main, "Budget"), "Available")).to_have_text("6.00")
     expect(cells(main, "Outcome")).to_have_count(4)
     expect(cells(site.visit("workflows", page), "Workflow")).to_have_text([FLOW])
     expect(figure(site.visit("tokens", page), "Tokens")).to_have_text("2,000,000")
@@ -306,7 +306,7 @@ def test_a_tenant_sees_a_workflow_budget_that_is_set_above_its_quota(site):
     for workflow, spent in (("without-balance", "25%"), ("with-balance", "50%")):
         site.run(call_llm(site.manager.client, "legal_1", workflow, input_tokens=400))
         budget = panel(site.visit("workflow", page, id=workflow), "Budget")
-        expect(cells(budget, "Spent")).to_have_text([spent])
+        expect(cells(budget, "Taken")).to_have_text([spent])
         expect(cells(budget, "Quota")).to_contain_text("org")
         expect(cells(budget, "Quota").get_by_role("link")).to_have_count(0)
     page.context.close()

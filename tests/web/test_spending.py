@@ -158,9 +158,7 @@ def test_a_refused_workflow_is_named_although_its_quota_has_budget_left(site, su
     expect(site.visit("quota", support, name="support").locator(".note")).to_contain_text(notice)
     main = site.visit("", support)
     expect(main.locator(".note")).to_contain_text(notice)
-    expect(cells(panel(main, "Fullest workflow budgets"), "Amount").first).to_have_text(
-        "79.00 of 80.00"
-    )
+    expect(cells(panel(main, "Fullest workflow budgets"), "Spent").first).to_have_text("79.00")
     cause = cells(site.visit("bottlenecks", support), "Cause")
     expect(cause).to_contain_text("Cost budget of workflow runaway in quota support")
     cause.get_by_role("link", name="runaway").click()

@@ -10,6 +10,7 @@ from raftalloc.cli import charts, output
 from raftalloc.cli.charts import format_number
 from raftalloc.core.model.accounting.billing import UNMETERED
 from raftalloc.core.model.quantities import display_unit
+from raftalloc.values.shares import format_share
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -76,7 +77,7 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
             each.kind,
             format_number(each.allocated_hours),
             charts.bar(each.efficiency, 1, 10) if each.HasField("efficiency") else "",
-            f"{each.efficiency:.0%}" if each.HasField("efficiency") else "-",
+            format_share(each.efficiency) if each.HasField("efficiency") else "-",
             format_number(each.idle_reserved_hours),
             format_number(each.preempted_hours),
             format_number(each.stranded_hours) if each.capacity_hours else "-",
@@ -98,9 +99,9 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
     loads = [
         (
             each.kind,
-            f"{each.allocated_hours / each.capacity_hours:.0%}",
-            f"{each.measured_hours / each.measured_capacity_hours:.0%}",
-            f"{each.measured_capacity_hours / each.capacity_hours:.0%}",
+            format_share(each.allocated_hours / each.capacity_hours),
+            format_share(each.measured_hours / each.measured_capacity_hours),
+            format_share(each.measured_capacity_hours / each.capacity_hours),
         )
         for each in response.kinds
         if each.measured_capacity_hours and each.capacity_hours
@@ -113,7 +114,7 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
             *map(format_number, (each.requested, each.used, each.peak)),
             "-" if each.advice == "none" else format_number(each.suggested),
             each.unit,
-            f"{each.coverage:.0%}",
+            format_share(each.coverage),
             each.note or each.advice,
         )
         for each in response.sizes
@@ -138,7 +139,7 @@ def print_bottlenecks(response: analytics_pb2.BottlenecksResponse) -> None:
             str(rank),
             each.description,
             charts.bar(each.share, 1, 10),
-            f"{each.share:.0%}",
+            format_share(each.share),
             _seconds(each.wait_seconds),
             str(each.rejections),
             each.suggestion,

@@ -3,7 +3,7 @@ import { h } from "../dom.js";
 import { DAY, HOUR, capitalize, count, duration, isBilled, number, percent, sortKinds, sum, words } from "../format.js";
 import { atParam, navigate, url } from "../router.js";
 import { overdueAge, query } from "../store.js";
-import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, queryBottlenecks, spentShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
+import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, queryBottlenecks, takenShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { COLORS, chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
@@ -88,13 +88,13 @@ function queryReplicas() {
 /** Returns every budget that the caller can see or is bound by, the most urgent first, and its API use. */
 function readSpending() {
   const { quotas = [], ancestors = [] } = query("quotas", { with_implicit: true }).data ?? {};
-  const urgency = (row) => (row.refused_ms > 0) + spentShare(row);
+  const urgency = (row) => (row.refused_ms > 0) + takenShare(row);
   const budgets = [...quotas.flatMap((each) => ownedBudgets(each)), ...ancestors.flatMap((each) => ownedBudgets(each, true))];
   const use = query("tokens", { last_ms: 30 * DAY, by: "provider" }).data;
   const hasCalls = use?.groups.length > 0;
   return {
     budgets: budgets.sort((a, b) => urgency(b) - urgency(a)),
-    workflows: quotas.flatMap(workflowBudgets).sort((a, b) => spentShare(b) - spentShare(a)),
+    workflows: quotas.flatMap(workflowBudgets).sort((a, b) => takenShare(b) - takenShare(a)),
     use,
     hasCalls,
     lastHour: hasCalls && query("tokens", { last_ms: HOUR, by: "provider" }).data,
