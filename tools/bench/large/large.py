@@ -57,7 +57,7 @@ def list_trees(context: Context) -> dict[str, Path]:
 
 async def measure(context: Context) -> None:
     cases = context.cases or CASES
-    for suffix, tree in (list_trees(context) if "queue_reads" in cases else {"": ROOT}).items():
+    for suffix, tree in list_trees(context).items():
         context.log(f"loading the cluster{suffix}")
         directory = context.directory / f"{NAME}-{tree.name}"
         cluster = trees.cluster_type(tree).create(directory, replicas=1, any_ports=True)
@@ -71,8 +71,8 @@ async def measure(context: Context) -> None:
                 for _ in range(context.runs):
                     if "queue_reads" in cases:
                         await _measure_reads(context, cluster, suffix)
-                    if tree == ROOT and "queue_viewers" in cases:
-                        await _measure_latency(context, cluster)
+                    if "queue_viewers" in cases:
+                        await _measure_latency(context, cluster, suffix)
 
 
 async def _measure_reads(context: Context, cluster: LocalCluster, suffix: str) -> None:
@@ -139,7 +139,7 @@ async def _wait_idle() -> None:
         await asyncio.sleep(1)
 
 
-async def _measure_latency(context: Context, cluster: LocalCluster) -> None:
+async def _measure_latency(context: Context, cluster: LocalCluster, suffix: str) -> None:
     seconds = context.seconds if context.quick else WINDOW_SECONDS
     with running_ui(cluster) as ui:
         await asyncio.to_thread(ui.next_link)
@@ -154,12 +154,16 @@ async def _measure_latency(context: Context, cluster: LocalCluster) -> None:
             await _wait_idle()
             context.log("calls without and with open pages")
             await _call_steadily(client, seconds / 10)
-            context.figures.add(NAME, "p99, no pages", await _call_steadily(client, seconds), "ms")
+            context.figures.add(
+                NAME, f"p99, no pages{suffix}", await _call_steadily(client, seconds), "ms"
+            )
             pages = asyncio.gather(
                 *(each.keep_open(seconds * i / 2 / VIEWERS) for i, each in enumerate(viewers))
             )
             await _call_steadily(client, seconds / 2)
-            context.figures.add(NAME, "p99, ten pages", await _call_steadily(client, seconds), "ms")
+            context.figures.add(
+                NAME, f"p99, ten pages{suffix}", await _call_steadily(client, seconds), "ms"
+            )
             assert not pages.done(), pages.result()
             pages.cancel()
             await asyncio.gather(pages, return_exceptions=True)
@@ -187,11 +191,13 @@ async def _call_steadily(client: Client, seconds: float) -> float:
 
 
 def relate(figures: Figures) -> None:
-    """The targets are a third of the baseline's CPU time, and twice the p99."""
+    """With pages open, the p99 should be at most twice that without, and no worse than the baseline's."""
     for read in READS:
         figures.relate(f"{read} / {BASELINE}", (NAME, read), [(NAME, f"{read}, {BASELINE}", 1.0)])
     over = NAME, "p99, ten pages"
     figures.relate("p99 with ten Queue pages / without", over, [(NAME, "p99, no pages", 1.0)])
+    baseline = NAME, f"p99, ten pages, {BASELINE}", 1.0
+    figures.relate(f"p99 with ten Queue pages / {BASELINE}", over, [baseline])
 
 
 BENCH: Final = Bench(NAME, "reads of a long queue on 3,000 nodes", measure, relate)
