@@ -370,13 +370,13 @@ groups:
       - alert: RaftallocBudgetExhausted
         expr: |
           max by (job, quota, kind, period) (
-            (raftalloc_budget_spent_ratio >= 1 or raftalloc_budget_available_ratio == 0)
+            raftalloc_budget_spent_ratio >= 1
             and on (job, instance) raftalloc_ready == 1
           )
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Quota {{ $labels.quota }} has nothing available of its {{ $labels.kind }} budget ({{ $labels.period }}).
+          summary: Quota {{ $labels.quota }} has spent its {{ $labels.kind }} budget ({{ $labels.period }}).
           runbook: docs/guides/runbook.md#raftallocbudgetexhausted
 
       - alert: RaftallocBudgetExhaustionPredicted

@@ -840,7 +840,7 @@ tests:
       - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-a",instance="n1",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 0.99+0x60}
-      - {series: 'raftalloc_budget_available_ratio{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 0.01+0x60}
+      # A budget that is sized for one service is always wholly committed.
       - {series: 'raftalloc_budget_available_ratio{job="raftalloc-a",instance="n1",kind="cost",quota="committed",period="month"}', values: 0+0x60}
       - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n2",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
     alert_rule_test:
@@ -850,11 +850,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk, period: month}
             exp_annotations:
-              summary: Quota risk has nothing available of its gpu budget (month).
-              runbook: docs/guides/runbook.md#raftallocbudgetexhausted
-          - exp_labels: {severity: warning, job: raftalloc-a, kind: cost, quota: committed, period: month}
-            exp_annotations:
-              summary: Quota committed has nothing available of its cost budget (month).
+              summary: Quota risk has spent its gpu budget (month).
               runbook: docs/guides/runbook.md#raftallocbudgetexhausted
 
   - name: RaftallocBudgetExhaustionPredicted

@@ -104,7 +104,8 @@ def cli(site, *arguments):
 
 def printed(text, start):
     """Return the spent, committed and available amounts in the row that matches `start`."""
-    lines = [re.split(r"\s{2,}", line.strip()) for line in text.splitlines()]
+    without_bars = re.sub("[\u2580-\u259f]", "", text)  # Their column has no heading.
+    lines = [re.split(r"\s{2,}", line.strip()) for line in without_bars.splitlines()]
     header = next(line for line in lines if "AVAILABLE" in line)
     row = dict(zip(header, next(line for line in lines if line[:2] == start), strict=True))
     return [amount(row[title]) for title in ("SPENT", "COMMITTED", "AVAILABLE")]
@@ -121,6 +122,7 @@ def test_a_refused_team_sees_its_commitment_and_that_of_its_parent(site, page, p
         assert spent + committed == pytest.approx(taken, abs=1)
     row = budget_row(main, "vision")
     expect(cells(row, "Taken")).to_have_text("90%")
+    expect(cells(row, "Runs out").locator("time")).to_have_count(0)
     today = now_in(site.zone).replace(hour=0, minute=0, second=0)
     renewal = (today.replace(day=1) + timedelta(32)).replace(day=1)
     local = renewal.astimezone(ZoneInfo(BROWSER_ZONE))
@@ -135,6 +137,7 @@ def test_the_notice_the_tree_and_the_workflow_show_the_commitment(site, page):
     expect(site.visit("quotas", page)).to_contain_text("cost per month: 400.00 available")
     budget = panel(site.visit("workflow", page, id="train"), "Budget")
     expect(cells(budget, "Available")).to_have_text("1,400.00")
+    expect(cells(budget, "Runs out").locator("time")).to_have_count(0)
 
 
 def test_a_team_sees_its_own_jobs_under_every_budget_that_binds_it(site, page):
@@ -201,6 +204,13 @@ def test_all_interfaces_give_the_same_figures(site):
         assert (at.timestamp() * 1000 if at else 0) == pytest.approx(
             forecast.exhausted_ms, abs=1000
         )
+
+
+def test_the_piped_forecast_keeps_the_positions_of_its_columns(site):
+    lines = cli(site, "analyze", "forecast").splitlines()
+    header = next(line for line in lines if "AVAILABLE" in line)
+    earlier = "QUOTA KIND PERIOD LEFT OF RUNS OUT EARLIEST RENEWS BASIS"
+    assert " ".join(header.split()).startswith(earlier)
 
 
 def test_a_past_state_has_its_holders(site):

@@ -105,3 +105,11 @@ def test_each_column_sorts_by_its_value(site, path, params):
         for texts in site.page.evaluate(READ_COLUMN):
             values = [value for value in map(read_value, texts) if value is not None]
             assert all(low <= high for low, high in pairwise(values)), (title, texts)
+
+
+def test_budgets_sort_by_their_kind_and_then_their_size(site):
+    site.visit("forecast", sort="Budget").locator("th[aria-sort]").first.wait_for()
+    (texts,) = site.page.evaluate(READ_COLUMN)
+    budgets = [(kind, read_value(size)) for kind, size in (text.split(None, 1) for text in texts)]
+    assert len(budgets) == 2 * len(SIZES)
+    assert budgets == sorted(budgets)

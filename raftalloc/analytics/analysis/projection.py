@@ -48,6 +48,7 @@ class BudgetBalance(NamedTuple):
         committed: As in `BudgetFigures`, and so are `delegated` and `available`.
         renews_ms: The end of the period, or the next time that a rolling window restores something.
         length_ms: The length of a rolling window.
+        one_off_rate: The part of `rate` that stops once it has spent `committed`.
     """
 
     quota: str
@@ -66,6 +67,7 @@ class BudgetBalance(NamedTuple):
     available: float = 0.0
     renews_ms: int = 0
     length_ms: int = 0
+    one_off_rate: float = 0.0
 
     @classmethod
     def of(cls, quota: str, account: Account, now_ms: int) -> BudgetBalance:
@@ -87,12 +89,13 @@ class BudgetBalance(NamedTuple):
             length_ms=budget.length_ms,
         )
 
-    def with_figures(self, figures: BudgetFigures) -> BudgetBalance:
+    def with_figures(self, figures: BudgetFigures, one_off_rate: int) -> BudgetBalance:
         return self._replace(
             committed=float(figures.committed * SECOND_MS),
             delegated=float(figures.delegated * SECOND_MS),
             available=float(figures.available * SECOND_MS),
             renews_ms=figures.ends_ms,
+            one_off_rate=float(one_off_rate),
         )
 
     @property
@@ -189,7 +192,24 @@ def _steady_growth(days: Floats) -> float:
 def project(
     budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int
 ) -> Projection:
-    """Project a budget until it renews. Without a pattern, the current rate continues."""
+    """Project a budget until it renews."""
+    repeated = _project_repeated(budget, pattern, calls, now_ms)
+    if not (budget.one_off_rate and repeated.exhausted_ms):
+        return repeated
+    # Only other spending can use what the one-off allocations leave.
+    rest = budget._replace(
+        spent=budget.spent + budget.committed,
+        committed=0.0,
+        rate=max(0.0, budget.rate - budget.one_off_rate),
+    )
+    at_ms = _project_repeated(rest, pattern, calls, now_ms).exhausted_ms
+    return repeated._replace(exhausted_ms=at_ms and max(at_ms, repeated.exhausted_ms))
+
+
+def _project_repeated(
+    budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int
+) -> Projection:
+    """Suppose that new work replaces what ends. Without a pattern, the current rate continues."""
     count = ROLLING_HOURS if budget.period == ROLLING else (budget.ends_ms - now_ms) // HOUR_MS + 2
     if pattern is None:
         at_ms = exhaustion_ms(budget, np.full(count, budget.rate + budget.call_rate), now_ms)

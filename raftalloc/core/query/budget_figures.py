@@ -39,3 +39,17 @@ def budget_figures(
         available=max(0, left - committed - delegated),
         ends_ms=renewal_ms(account, at_ms),
     )
+
+
+def one_off_rate(account: Account, figures: BudgetFigures, now_ms: int) -> int:
+    """Return the rate of the allocations with an end, if they cannot run again and leave some budget.
+
+    They cannot if they took over half of the budget. Smaller ones may be a stream of jobs, so this is 0.
+    """
+    totals = account.commitments
+    if not (totals and figures.available):
+        return 0
+    rate = account.rate * totals.rate // account.load if account.load else totals.rate
+    to_spend = (figures.committed - figures.for_calls) * SECOND_MS
+    since_last_change = rate * max(0, min(now_ms, account.ends_ms) - account.as_of_ms)
+    return rate if 2 * (to_spend + since_last_change) > account.budget.total_unit_ms else 0

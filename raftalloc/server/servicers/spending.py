@@ -21,7 +21,7 @@ from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quotas.periods import ROLLING
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED
-from raftalloc.core.query.budget_figures import budget_figures
+from raftalloc.core.query.budget_figures import budget_figures, one_off_rate
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError
 from raftalloc.server.convert.costs import prices_to_proto
@@ -69,7 +69,8 @@ def budget_balances(state: State, rows: Iterable[int], now_ms: int) -> Iterator[
 
 def _balance(state: State, row: int, account: Account, now_ms: int) -> BudgetBalance:
     balance = BudgetBalance.of(state.quotas.names[row], account, now_ms)
-    return balance.with_figures(budget_figures(state, row, account, now_ms))
+    figures = budget_figures(state, row, account, now_ms)
+    return balance.with_figures(figures, one_off_rate(account, figures, now_ms))
 
 
 def find_account(state: State, row: int, usage: quotas_pb2.BudgetUsage) -> Account | None:

@@ -132,3 +132,27 @@ def test_a_new_level_replaces_the_old_one_within_three_days(level):
 
 def test_a_job_far_above_the_pattern_is_expected_to_continue():
     assert hours_left(np.ones(240), 100, rate=10) == pytest.approx(10)
+
+
+@pytest.mark.parametrize("elapsed_hours", [0, 9])
+@pytest.mark.parametrize(
+    ("budgets", "endless_cpu", "runs_out_hours"),
+    [
+        ({"cost": "11/month"}, 0, 0),
+        ({"cpu": "11h/30d"}, 0, 0),
+        ({"cost": "10/month"}, 0, 10),
+        ({"cost": "30/month"}, 0, 30),
+        ({"cost": "12/month"}, 100, 20),
+    ],
+)
+def test_a_job_that_cannot_run_again_spends_only_its_commitment(
+    budgets, endless_cpu, runs_out_hours, elapsed_hours
+):
+    log = start(budgets)
+    endless = [allocate(cpu=endless_cpu)] if endless_cpu else []
+    log.at(1, allocate(cpu=1000, duration_ms=10 * HOUR_MS), *endless)
+    now_ms = log.state.now_ms + elapsed_hours * HOUR_MS
+    (budget,) = budget_balances(log.state, log.state.budgets.by_row, now_ms)
+    at_ms = project(budget, None, RecentCalls(), now_ms).exhausted_ms
+    hours = at_ms and (at_ms - log.state.now_ms) / HOUR_MS
+    assert hours == pytest.approx(runs_out_hours, abs=0.1)

@@ -22,6 +22,15 @@ CHART_WIDTH_MAX: Final = 100
 _OPTIONAL_COLUMNS: Final = (
     "UNIT", "WAITED", "REJECTED", "IDLE RESERVED", "STRANDED", "PREEMPTED", "REPORTED", "RENEWS", "EARLIEST", "BASIS",
 )  # fmt: skip
+_BUDGET_COLUMNS: Final = (
+    "QUOTA", "KIND", "PERIOD", "BUDGET#", "SPENT#", "COMMITTED#", "DELEGATED#", "AVAILABLE#",
+    "RUNS OUT", "EARLIEST", "RENEWS", "BASIS",
+)  # fmt: skip
+_PIPED_BUDGET_COLUMNS: Final = (
+    "QUOTA", "KIND", "PERIOD", "", "LEFT#", "OF#", "RUNS OUT", "EARLIEST", "RENEWS", "BASIS",
+    "SPENT#", "COMMITTED#", "AVAILABLE#", "DELEGATED#",
+)  # fmt: skip
+"""Scripts may read these by position, so only append."""
 _UNUSED_NODES_SHOWN: Final = 20
 _TREND_TEXT_WIDTH: Final = 70
 """The width of a trend's row without its chart."""
@@ -203,23 +212,36 @@ def print_forecast(response: analytics_pb2.ForecastResponse) -> None:
 
 
 def _print_budgets(budgets: Sequence[analytics_pb2.BudgetForecast]) -> None:
-    figures = ["budget", "spent", "committed", "available"]
-    if any(each.delegated_hours for each in budgets):
-        figures.insert(-1, "delegated")
-    rows = [
-        (
-            each.quota,
-            each.kind,
-            output.format_duration(each.length_ms) if each.length_ms else each.period,
-            *(format_number(getattr(each, f"{name}_hours")) for name in figures),
-            *map(_time, (each.exhausted_ms, each.earliest_exhausted_ms, each.next_renewal_ms)),
-            each.basis,
-        )
-        for each in budgets
+    is_delegated = any(each.delegated_hours for each in budgets)
+    columns = [
+        title
+        for title in (_BUDGET_COLUMNS if output.is_brief() else _PIPED_BUDGET_COLUMNS)
+        if is_delegated or title != "DELEGATED#"
     ]
-    amounts = (f"{name.upper()}#" for name in figures)
-    columns = ("QUOTA", "KIND", "PERIOD", *amounts, "RUNS OUT", "EARLIEST", "RENEWS", "BASIS")
+    rows = [[cells[title] for title in columns] for cells in map(_budget_cells, budgets)]
     _table("Budgets, in unit-hours, tokens or money", columns, rows)
+
+
+def _budget_cells(budget: analytics_pb2.BudgetForecast) -> dict[str, str]:
+    """Return a budget's cells by their column."""
+    shows_length = budget.length_ms and output.is_brief()
+    return {
+        "QUOTA": budget.quota,
+        "KIND": budget.kind,
+        "PERIOD": output.format_duration(budget.length_ms) if shows_length else budget.period,
+        "": charts.bar(budget.left_hours, budget.budget_hours, 10),
+        "LEFT#": format_number(budget.left_hours),
+        "OF#": format_number(budget.budget_hours),
+        "BUDGET#": format_number(budget.budget_hours),
+        "SPENT#": format_number(budget.spent_hours),
+        "COMMITTED#": format_number(budget.committed_hours),
+        "DELEGATED#": format_number(budget.delegated_hours),
+        "AVAILABLE#": format_number(budget.available_hours),
+        "RUNS OUT": _time(budget.exhausted_ms),
+        "EARLIEST": _time(budget.earliest_exhausted_ms),
+        "RENEWS": _time(budget.next_renewal_ms),
+        "BASIS": budget.basis,
+    }
 
 
 def print_kind_forecast(forecast: analytics_pb2.KindForecast, name: str) -> None:

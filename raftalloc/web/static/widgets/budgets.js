@@ -103,7 +103,7 @@ const shownNumber = (kind, unitSeconds) => (isBilled(kind) ? unitSeconds / (kind
 export function budgetColumns(rows) {
   const figure = (title, name, present = (text) => text) => [title, (row) => present(budget(row.budget.kind, row[name])[0], row), "number", (row) => shownNumber(row.budget.kind, row[name])];
   return [
-    ["Budget", (row) => stacked(h("strong", row.budget.kind), `${budgetAmount(row, row.budget.amount_unit_s)} per ${budgetPeriod(row.budget)}`)],
+    ["Budget", (row) => stacked(h("strong", row.budget.kind), `${budgetAmount(row, row.budget.amount_unit_s)} per ${budgetPeriod(row.budget)}`), "", ({ budget }) => `${budget.kind} ${budget.amount_unit_s}`],
     ["Taken", (row) => budgetMeter(row), "meter-cell small", takenShare],
     figure("Spent", "spent_unit_s", (text, row) => (row.is_incomplete ? stacked(text, "earlier spending not yet counted") : text)),
     figure("Committed", "committed_unit_s"),
