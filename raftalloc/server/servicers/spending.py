@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from raftalloc.service.history.keeper import HistoryKeeper
     from raftalloc.service.rollups.follower import RollupFollower
 
+FRESH_FIGURES_MS: Final = 1000
 WAIT_SECONDS: Final = 3.0
 SCRAPE_WAIT_SECONDS: Final = 0.5
 QUERY_SECONDS: Final = 30.0
@@ -149,10 +150,12 @@ class SpendingMonitor:
         self._engine.encode_applied()
         state = self._engine.state
         now_ms = self.now_ms
+        # Workflows are many, and on a busy cluster their figures are current already.
+        is_idle = now_ms - state.now_ms > FRESH_FIGURES_MS
         for quota in listed:
             name = quota.agent_type
             row = state.quotas.row(name)
-            for usage in (*quota.budgets, *quota.workflow_budgets):
+            for usage in (*quota.budgets, *(quota.workflow_budgets if is_idle else ())):
                 if not (account := find_account(state, row, usage)):
                     continue
                 set_figures(usage, budget_figures(state, row, account, now_ms, usage.workflow))
