@@ -21,7 +21,7 @@ from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quotas.periods import ROLLING
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED
-from raftalloc.core.query.budget_figures import budget_figures
+from raftalloc.core.query.budget_figures import budget_figures, one_off_rate
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError
 from raftalloc.server.convert.costs import prices_to_proto
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from raftalloc.service.history.keeper import HistoryKeeper
     from raftalloc.service.rollups.follower import RollupFollower
 
+FRESH_FIGURES_MS: Final = 1000
 WAIT_SECONDS: Final = 3.0
 SCRAPE_WAIT_SECONDS: Final = 0.5
 QUERY_SECONDS: Final = 30.0
@@ -69,7 +70,8 @@ def budget_balances(state: State, rows: Iterable[int], now_ms: int) -> Iterator[
 
 def _balance(state: State, row: int, account: Account, now_ms: int) -> BudgetBalance:
     balance = BudgetBalance.of(state.quotas.names[row], account, now_ms)
-    return balance.with_figures(budget_figures(state, row, account, now_ms))
+    figures = budget_figures(state, row, account, now_ms)
+    return balance.with_figures(figures, one_off_rate(account, figures, now_ms))
 
 
 def find_account(state: State, row: int, usage: quotas_pb2.BudgetUsage) -> Account | None:
@@ -148,10 +150,12 @@ class SpendingMonitor:
         self._engine.encode_applied()
         state = self._engine.state
         now_ms = self.now_ms
+        # Workflows are many, and on a busy cluster their figures are current already.
+        is_idle = now_ms - state.now_ms > FRESH_FIGURES_MS
         for quota in listed:
             name = quota.agent_type
             row = state.quotas.row(name)
-            for usage in (*quota.budgets, *quota.workflow_budgets):
+            for usage in (*quota.budgets, *(quota.workflow_budgets if is_idle else ())):
                 if not (account := find_account(state, row, usage)):
                     continue
                 set_figures(usage, budget_figures(state, row, account, now_ms, usage.workflow))
