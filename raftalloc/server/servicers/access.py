@@ -107,10 +107,11 @@ class AccessServicer:
         if not authority.grants:
             raise Forbidden(f"no role of {authority.principal} grants {authority.permission}")
         denials = []
+        # Nodes and pools belong to no quota, so a binding for one does not cover them.
+        is_about_fleet = authority.permission in access.FLEET_PERMISSIONS
         for grant in authority.grants:
-            filled = target._replace(
-                quota=target.quota or grant.quota, pool=target.pool or grant.pool
-            )
+            quota = target.quota or ("" if is_about_fleet else grant.quota)
+            filled = target._replace(quota=quota, pool=target.pool or grant.pool)
             try:
                 single = Authority(authority.principal, authority.permission, [grant])
                 single.check_target(self._engine.state, filled)

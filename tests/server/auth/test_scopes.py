@@ -1,6 +1,6 @@
 """A binding confines writes to its quota subtree, pool and priority ceiling."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -334,6 +334,33 @@ def test_can_i_agrees_with_the_real_call(question, allowed):
         alice = await harness.as_principal("alice", "agent", quota="red")
         response = await alice.access.can_i(access_pb2.CanIRequest(**question))
         assert (response.allowed, bool(response.reason)) == (allowed, True)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("scope", "allowed"),
+    [
+        ({}, True),
+        ({"pool": "lab"}, True),
+        ({"quota": "red"}, False),
+        ({"quota": "red", "pool": "lab"}, False),
+    ],
+)
+def test_can_i_agrees_with_a_drain(scope, allowed):
+    async def scenario(harness):
+        await two_teams(harness)
+        await harness.add_node("box", pool="lab")
+        alice = await harness.as_principal("alice", "operator", **scope)
+        for permission in ("register-nodes", "manage-nodes", "manage-pools"):
+            for pool in ("", "lab"):
+                question = access_pb2.CanIRequest(permission=permission, pool=pool)
+                assert (await alice.access.can_i(question)).allowed == allowed
+        with nullcontext() if allowed else pytest.raises(Forbidden):
+            await alice.fleet.drain(fleet_pb2.DrainRequest(node_id="box"))
+        # The permission also lets it migrate the work of its quota.
+        question = access_pb2.CanIRequest(permission="manage-nodes", quota="red")
+        assert (await alice.access.can_i(question)).allowed
 
     run(scenario)
 

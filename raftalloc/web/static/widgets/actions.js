@@ -74,8 +74,7 @@ const gracePeriod = () => query("queue_settings").data?.settings.grace_ms ?? 0;
 
 export function nodeActions(node) {
   const { node_id } = node;
-  // Without a quota, a role for one quota would count, although it covers no node.
-  const reason = obstacle("manage_nodes", { quota: "root", pool: node.attributes.pool ?? "" });
+  const reason = obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
   const graceMs = gracePeriod();
   const isStopped = node.state === "CORDONED" || node.state === "DRAINING";
   return [
