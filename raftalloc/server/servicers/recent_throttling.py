@@ -6,12 +6,9 @@ A limit can refuse a large call while it has tokens left, so its levels do not s
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftalloc.core.model.throttling import throttle
-
-if TYPE_CHECKING:
-    from raftalloc.api.v1.throttle_pb2 import Throttled
 
 RECENT_MS: Final = 300_000
 _LIMIT_REASONS: Final = (throttle.RATE, throttle.CONCURRENCY, throttle.QUEUED, throttle.RESERVED)
@@ -25,14 +22,12 @@ class RecentThrottling:
         self._times_ms: OrderedDict[tuple[str, str], int] = OrderedDict()
         """The last time by provider and scope, oldest first."""
 
-    def record(self, name: str, throttled: Throttled, now_ms: int) -> None:
-        if throttled.reason not in _LIMIT_REASONS:
+    def record(self, name: str, reason: str, scope: str, now_ms: int) -> None:
+        if reason not in _LIMIT_REASONS:
             return
-        scope = (
-            throttle.PROVIDER_SCOPE
-            if throttled.scope == throttle.UNRESERVED_SCOPE
-            else throttled.scope
-        )
+        scope = throttle.configured_scope(scope)
+        if scope == throttle.UNRESERVED_SCOPE:
+            scope = throttle.PROVIDER_SCOPE
         self._times_ms[name, scope] = now_ms
         self._times_ms.move_to_end((name, scope))
         while next(iter(self._times_ms.values())) < now_ms - RECENT_MS:

@@ -255,10 +255,9 @@ class ThrottleServicer(ThrottleReads):
         record = state.throttle.provider(name).holders.get(command.holder)
         if record is None or record.sequence != command.sequence:
             raise rejection_to_error(Rejection(rejections.STALE_DRAW, "sequence", command.holder))
-        response = responses.draw_response(state, record, outcome.index, self._cluster)
         if command.need and record.reason:  # No call waits for tokens that are drawn ahead.
-            self._recent.record(name, response.throttled, self._now_ms())
-        return response
+            self._recent.record(name, record.reason, record.limiting_scope, self._now_ms())
+        return responses.draw_response(state, record, outcome.index, self._cluster)
 
     def _last_report(self, command: DrawRate, call: Call) -> DrawRate:
         """Keep only the usage of a caller whose credential expired. Raises `Unauthenticated` if it wants more."""
@@ -289,15 +288,13 @@ class ThrottleServicer(ThrottleReads):
         throttled, index = await self._attempt_until_done(command, request.wait_ms / 1000, call)
         state = self._engine.state
         name = provider_name(state, command.caller, command.permit_id)
-        response = pb.AcquireResponse(
+        return pb.AcquireResponse(
             granted=throttled is None,
             permit_id="" if throttled else command.permit_id,
             throttled=responses.throttled_to_proto(state, name, throttled),
             name=name,
             index=index,
         )
-        self._recent.record(name, response.throttled, self._now_ms())
-        return response
 
     async def Settle(self, request: pb.SettleRequest, call: Call) -> pb.SettleResponse:
         command = requests.parse_settle(request)
@@ -328,9 +325,12 @@ class ThrottleServicer(ThrottleReads):
         is_last_attempt = not command.wait
         while True:
             throttled, index = await self._attempt(command, call)
-            if throttled is None or is_last_attempt or _is_waiting_futile(throttled, command):
-                return throttled, index
+            if throttled is None:
+                return None, index
             name = provider_name(self._engine.state, command.caller, command.permit_id)
+            self._recent.record(name, throttled.reason, throttled.scope, self._now_ms())
+            if is_last_attempt or _is_waiting_futile(throttled, command):
+                return throttled, index
             sleeper = name, command.permit_id
             is_last_attempt = await self._pause(sleeper, throttled, reply_at, call)
             keeps_place = will_call_again or not is_last_attempt
