@@ -41,7 +41,8 @@ def describe_error(error: RaftallocError, *, is_change: bool) -> dict[str, objec
     message = "the cluster does not respond"
     remedy = "try again, or check the cluster with `raftalloc status`"
     if isinstance(error, Overloaded):
-        message = "the cluster is overloaded, is low on disk space or limits your calls"
+        # The replica has said why, such as a caller's own limit or reports that still catch up.
+        message = str(error).rpartition("; last error: ")[2]
     elif isinstance(error, ReplicaFailed):
         message = "a replica has failed"
     if is_change and isinstance(error, Unavailable):

@@ -248,7 +248,7 @@ def test_the_cache_keeps_no_errors_and_backs_off_only_after_two_slow_runs(run, m
 
 
 DOWN = "the cluster does not respond"
-BUSY = "the cluster is overloaded, is low on disk space or limits your calls"
+BUSY = "principal alice has reached its limit of 5 calls per second"
 
 
 @pytest.mark.parametrize(
@@ -260,10 +260,13 @@ BUSY = "the cluster is overloaded, is low on disk space or limits your calls"
         ("action/cordon", ReplicaFailed, "a replica has failed; the change may have been applied"),
         ("action/preview_quota", OutcomeUnknown, DOWN),
         ("query/nodes", Unavailable, DOWN),
+        ("query/nodes", Overloaded, BUSY),
     ],
 )
 def test_outage_message_names_no_method_or_attempts(run, monkeypatch, path, error, message):
-    fail = AsyncMock(side_effect=error("Allocator/OpenSession: gave up after 27 attempts"))
+    cause = BUSY if error is Overloaded else "connection refused"
+    text = f"Allocator/OpenSession: gave up after 27 attempts; last error: {cause}"
+    fail = AsyncMock(side_effect=error(text))
     monkeypatch.setattr(actions, "run", fail)
     monkeypatch.setattr(queries, "run", fail)
 
