@@ -129,3 +129,9 @@ def test_no_example_is_invalid(replica, raftalloc):
         if not (result.exit_code == Exit.OK or is_rejected or is_outside_log):
             failures.append(f"{line}\n{result.output}")
     assert not failures, "\n".join(failures)
+
+
+@pytest.mark.parametrize("name", ["a", "gpu-busy"])
+def test_name_of_an_adjustment_need_not_be_a_resource_kind(cli, name):
+    cli(f"quota set team --adjustment '{name}=waits>5m: weight+20%, for=10m'")
+    assert f"adjustment {name}: waits>5m: weight+20%, for=10m" in cli("quota show team").stdout

@@ -12,7 +12,6 @@ from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.cli.arguments import split_amounts
 from raftalloc.client.model.removals import NONE
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.kinds import parse_kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -120,7 +119,7 @@ def _parse_rules(words: Sequence[str], *, field: str) -> dict[str, str]:
         typed_name, sign, rule = word.partition("=")
         if not sign:
             raise InvalidRequest(field, f"{word!r:.40} is not NAME=RULE", "put a name before it")
-        name = parse_kind(typed_name, field)
+        name = typed_name.strip().lower()
         if name in rules:
             raise InvalidRequest(f"{field}.{name}", "is specified twice", "name each rule once")
         rules[name] = rule
