@@ -95,3 +95,15 @@ def test_old_result_shows_its_age_until_a_new_one_arrives(site, page, path, name
         if name == "replicas":
             expect(page.locator(".tile", has_text="Replicas healthy")).to_contain_text("as of 2m")
     expect(label).not_to_contain_text(subject)
+
+
+def test_a_menu_does_not_make_its_page_old(site, page):
+    def make_old(route):
+        route.fulfill(json={**route.fetch().json(), "age_ms": 120_000})
+
+    site.visit("nothing", page)
+    with page.route("**/query/quotas", make_old):
+        site.visit("quotas", page)
+        expect(page.locator(".age")).to_contain_text("quotas")
+        expect(site.visit("cost", page).get_by_label("Quota")).to_be_visible()
+        assert "quotas" not in "".join(page.locator(".age").all_text_contents())

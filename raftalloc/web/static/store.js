@@ -22,9 +22,12 @@ let previousResults = new Map();
 let onChange = () => {};
 
 /** Returns `{ data, error }`. Both are undefined until the first reply. */
-export function query(name, args = {}) {
+export const query = (name, args) => Object.assign(menuQuery(name, args), { isShown: true });
+
+/** Like `query`, for the choices of a menu. The page shows no figure of it, and so not its age. */
+export function menuQuery(name, args = {}) {
   const key = JSON.stringify([name, args]);
-  if (!results.has(key)) results.set(key, previousResults.get(key) ?? { name, args, dueAt: 0 });
+  if (!results.has(key)) results.set(key, Object.assign(previousResults.get(key) ?? { name, args, dueAt: 0 }, { isShown: false }));
   return results.get(key);
 }
 
@@ -79,7 +82,7 @@ export function freshness() {
   const failed = live.filter((result) => result.error?.transient);
   const overdue = live.filter((result) => result.name === PROBE && result.request && now - result.request.sentAt > OVERDUE_MS);
   const behind = [...failed, ...overdue].filter((result) => result.data);
-  const old = live.filter((result) => overdueAge(result) && !SUPPORTING.includes(result.name));
+  const old = live.filter((result) => overdueAge(result) && result.isShown && !SUPPORTING.includes(result.name));
   return {
     loading: [...results.values()].some((result) => !result.data && !result.error),
     error: failed[0]?.error,

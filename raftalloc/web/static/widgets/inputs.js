@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { DAY, HOUR } from "../format.js";
 import { route, setParams, urlWith } from "../router.js";
-import { query } from "../store.js";
+import { menuQuery } from "../store.js";
 
 const TYPING_MS = 200;
 const RANGES = { "1h": HOUR, "6h": 6 * HOUR, "24h": DAY, "7d": 7 * DAY, "14d": 14 * DAY, "30d": 30 * DAY, "90d": 90 * DAY };
@@ -36,12 +36,12 @@ export function filterSelect(name, label, options) {
 }
 
 export function poolSelect() {
-  const names = query("pools").data?.pools.map((pool) => pool.spec.name) ?? [];
+  const names = menuQuery("pools").data?.pools.map((pool) => pool.spec.name) ?? [];
   return (names.length > 0 || route.params.pool) && filterSelect("pool", "Pool", [["", "All pools"], ...names]);
 }
 
 export function quotaSelect() {
-  const names = query("quotas", { with_implicit: true }).data?.quotas.map((quota) => quota.agent_type) ?? [];
+  const names = menuQuery("quotas", { with_implicit: true }).data?.quotas.map((quota) => quota.agent_type) ?? [];
   return filterSelect("quota", "Quota", [["", "All quotas"], ...names.filter((name) => name !== "root").sort()]);
 }
 
