@@ -9,8 +9,7 @@ from typing import Final
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.replay.traces import sacct, swf, task_csv
 from raftalloc.replay.traces.csv_reader import read_table
-from raftalloc.replay.traces.dates import with_date_order
-from raftalloc.replay.traces.rows import MILLISECONDS_MAX
+from raftalloc.replay.traces.rows import MILLISECONDS_MAX, with_date_order
 from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.text_file import Warn, log_warning, open_lines
 

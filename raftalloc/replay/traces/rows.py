@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.dates import ORDERS, is_local_date, to_iso
+from raftalloc.replay.traces.dates import DATE_REMEDY, DateError, DateOrder, is_local_date
 from raftalloc.replay.traces.text_file import Warn
 from raftalloc.values.numbers import is_ambiguous, parse_number, split_unit, to_plain
 from raftalloc.values.quantities import parse_amount
@@ -29,6 +29,8 @@ INVALID_ROWS_MAX: Final = 10_000
 _PLAIN_SECONDS: Final = re.compile(r"([0-9]{1,12})(?:\.([0-9]{1,3}))?")
 _DATE: Final = re.compile(r"-.*-|/.*/|^[0-9]+\.[0-9]{1,2}\.[0-9]|\b[12][0-9]{3},? [0-9]+:")
 """Includes forms that are not accepted, so that their error is about a time."""
+HELD_ROWS_MAX: Final = 500_000
+"""Rows that may wait in memory for a date that shows the order."""
 _MISSING: Final = frozenset(("-", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"))
 
 
@@ -38,7 +40,6 @@ class Table:
 
     Attributes:
         mark: The decimal mark that the file's numbers show, or "" if they do not show one.
-        date_orders: The orders of day, month and year that fit the dates so far.
         notes: For each warning, the first line it applies to and the number of lines.
         skips_invalid: Whether an invalid row is a warning, as in a trace, or an error.
         invalid: The errors of the first invalid rows, of which there are `invalid_count`.
@@ -48,7 +49,7 @@ class Table:
     columns: Mapping[str, int]
     separator: str = ","
     mark: str = ""
-    date_orders: tuple[str, ...] = ORDERS
+    date_order: DateOrder = field(default_factory=DateOrder)
     notes: dict[str, tuple[int, int]] = field(default_factory=dict)
     skips_invalid: bool = False
     invalid: list[InvalidRequest] = field(default_factory=list)
@@ -202,9 +203,16 @@ class Row:
             raise self.error(column, f"{show(cell)} s is out of range", remedy)
         return value
 
+    def read_date[Result](self, column: str, read: Callable[[str], Result]) -> Result:
+        """Apply a method of `DateOrder` to a cell, and give its error this row's line."""
+        try:
+            return read(self.text(column))
+        except DateError as error:
+            raise self.error(column, str(error), DATE_REMEDY) from None
+
     def timestamp_ms(self, column: str) -> int:
         """Parse an ISO 8601, Unix or spreadsheet time. The rows must pass through `with_date_order`."""
-        cell = to_iso(self, column)
+        cell = self.read_date(column, self.table.date_order.to_iso)
         if is_relative_time(cell):
             raise self.error(
                 column,
@@ -239,3 +247,17 @@ class Row:
             return to_plain(text, ".")
         remedy = f"write {text[:-4]}{text[-3:]} for thousands, or {text}0 for decimals"
         raise self.error(column, f"{text} is ambiguous", remedy)
+
+
+def with_date_order(rows: Iterable[Row], columns: Sequence[str]) -> Iterator[Row]:
+    """Hold rows back until their dates have one reading. Raises InvalidRequest if no order fits all."""
+    held: list[Row] = []
+    for row in rows:
+        order = row.table.date_order
+        counts = [len(row.read_date(column, order.narrow)) for column in columns]
+        held.append(row)
+        is_doubtful = len(held) > 1 or max(counts, default=0) > 1
+        if not is_doubtful or len(order.possible) == 1 or len(held) > HELD_ROWS_MAX:
+            yield from held
+            held.clear()
+    yield from held

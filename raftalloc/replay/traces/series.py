@@ -11,9 +11,8 @@ import numpy as np
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.csv_reader import read_table
-from raftalloc.replay.traces.dates import with_date_order
 from raftalloc.replay.traces.header import HEADER_LINES_MAX, Schema
-from raftalloc.replay.traces.rows import Row
+from raftalloc.replay.traces.rows import Row, with_date_order
 from raftalloc.replay.traces.series_columns import choose_columns
 from raftalloc.replay.traces.text_file import open_lines
 from raftalloc.values.times import DAY_MS, HOUR_MS, MINUTE_MS

@@ -16,6 +16,7 @@ from raftalloc.core.model.quotas.periods import LIFETIME, ROLLING, ROLLING_STEPS
 from raftalloc.core.model.quotas.quota_spec import Budget
 
 Groups = dict[int, tuple[int, int]]
+"""For each key, a load and the sum of load * time."""
 
 
 @dataclass(slots=True)
@@ -27,10 +28,9 @@ class Commitments:
         weighted_ends: Sum of load * end time over them. What they have yet to spend is then
             `weighted_ends - short_rate * now`.
         long_rate: The load of the long allocations.
-        groups: A load, and the sum of load * time. For a calendar budget, the time is an allocation's end,
-            and the key is the end of that period. For a rolling budget, it is when a long allocation comes
-            to span the whole window, and the key is the number of that step.
-        long_ends: Likewise for the ends of a rolling budget's long allocations.
+        period_ends: For a calendar budget, the allocations' ends, by the end of their period.
+        fills: For a rolling budget, when the long allocations come to span the window, by step.
+        long_ends: For a rolling budget, the ends of the long allocations, by step.
     """
 
     budget: Budget = field(compare=False)
@@ -38,7 +38,8 @@ class Commitments:
     short_rate: int = 0
     weighted_ends: int = 0
     long_rate: int = 0
-    groups: Groups = field(default_factory=dict)
+    period_ends: Groups = field(default_factory=dict)
+    fills: Groups = field(default_factory=dict)
     long_ends: Groups = field(default_factory=dict)
 
     @property
@@ -63,11 +64,11 @@ class Commitments:
             self.weighted_ends += load * ends_ms
         if self.is_calendar:
             period_end_ms = self.calendar.end_ms(budget.period, 0, ends_ms - 1)
-            _add_to_group(self.groups, period_end_ms, load, ends_ms)
+            _add_to_group(self.period_ends, period_end_ms, load, ends_ms)
         elif is_long and budget.period == ROLLING:
             filled_ms = granted_ms + budget.length_ms
             step_length_ms = step_ms(budget.length_ms)
-            _add_to_group(self.groups, filled_ms // step_length_ms, load, filled_ms)
+            _add_to_group(self.fills, filled_ms // step_length_ms, load, filled_ms)
             _add_to_group(self.long_ends, ends_ms // step_length_ms, load, ends_ms)
 
     def in_period(self, now_ms: int, period_end_ms: int) -> int:
@@ -120,7 +121,7 @@ class Commitments:
         if not later_rate:
             return 0
         next_end_ms = self.calendar.end_ms(self.budget.period, 0, period_end_ms)
-        ending_rate, weighted = self.groups.get(next_end_ms, (0, 0))
+        ending_rate, weighted = self.period_ends.get(next_end_ms, (0, 0))
         beyond_rate = later_rate - ending_rate
         in_next = weighted + beyond_rate * next_end_ms - later_rate * period_end_ms
         return max(in_next, beyond_rate * longest_ms)
@@ -128,7 +129,7 @@ class Commitments:
     def _ending_by(self, at_ms: int) -> tuple[int, int]:
         """Return the totals of the allocations that end by the end of a calendar period."""
         rate = weighted = 0
-        for period_end_ms, (group_rate, group_weighted) in self.groups.items():
+        for period_end_ms, (group_rate, group_weighted) in self.period_ends.items():
             if period_end_ms <= at_ms:
                 rate += group_rate
                 weighted += group_weighted
@@ -136,14 +137,14 @@ class Commitments:
 
     def _unfilled(self, at_ms: int) -> int:
         """Return what long allocations add to a rolling window after `at_ms`, until they span all of it."""
-        if not self.groups:
+        if not self.fills:
             return 0
         step, elapsed_ms = divmod(at_ms, step_ms(self.budget.length_ms))
-        rate, _ = self.groups.get(step, (0, 0))
+        rate, _ = self.fills.get(step, (0, 0))
         # Some of the current step's allocations span the window already, so this is an upper bound.
         total = rate * (step_ms(self.budget.length_ms) - elapsed_ms)
         for later_step in range(step + 1, step + ROLLING_STEPS + 1):
-            rate, weighted = self.groups.get(later_step, (0, 0))
+            rate, weighted = self.fills.get(later_step, (0, 0))
             total += weighted - rate * at_ms
         return total
 
