@@ -1,4 +1,4 @@
-"""The shell examples on scheduling and quotas work in order against an embedded replica."""
+"""The shell examples on scheduling, quotas and money work in order against an embedded replica."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ from string import Template
 import pytest
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = ["concepts/scheduling.md", "concepts/quotas.md", "reference/rules.md"]
+PAGES = ["concepts/scheduling.md", "concepts/quotas.md", "concepts/money.md", "reference/rules.md"]
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -117,18 +117,3 @@ def test_quota_supplies_and_limits_durations():
     assert cluster.ends("lab-0", DURATION_ENDED) == [HOUR_S]
     too_long = cluster.attempt("submit cpu=1 --agent lab-0 --duration 5h")
     assert code_of(too_long) == "DURATION_EXCEEDED"
-
-
-def test_request_must_fit_the_rest_of_the_budget():
-    """A team has 100 GPU-hours a month. It runs 4 GPUs for 20 hours, which leaves 20 GPU-hours. A request
-    for 4 GPUs for 6 hours is now rejected with `BUDGET_EXCEEDED`, and one for 4 hours is granted.
-    """
-    submit = "submit gpu=4 --agent compliance-0"
-    cluster = Cluster(f"""
-        register box cpu=4 --gpu A100:4
-        quota compliance --budget gpu=100h/month
-        {submit} --duration 20h
-        advance 20h
-    """)
-    assert code_of(cluster.attempt(f"{submit} --duration 6h")) == "BUDGET_EXCEEDED"
-    assert cluster.attempt(f"{submit} --duration 4h").status == GRANTED
