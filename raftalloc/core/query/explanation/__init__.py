@@ -7,12 +7,9 @@ them to minimal sets and finds the smallest change. `server.convert.explain` wor
     overtaking        for `explain`: the running work that passed the request
     preemption        for `explain`: what preemption does for it, or why it cannot help
     releases          for `blockers`: what must end so that a gang or a long request fits
-    rivals            the pending requests that would take what a change provides
-    plans_ahead       for `rivals`: whether the plans of others stand in the way of a change
-    quota_waiters     for `rivals`: the requests that their quota keeps from using a change
-    reranking         for `rivals`: the requests that a change ranks by another share
-    share_lead        for `rivals`: whether the request keeps the smaller share after a release
-    startable         for `rivals`: how many pending members a change could start
+    rivals            the pending requests that wait for the same short node, provider or quota
+    contest           for `rivals`: what each queue bucket needs of the request's kinds
+    node_room         for `rivals`: whether the nodes have room for the request and all that could start
     migration         where an allocation would move, or why it cannot
     node_comparison   the chosen node of a past decision, beside the runner-up
 """

@@ -24,6 +24,13 @@ def remedy(harness, request_id):
     return [each.message for each in for_pending(harness.state, request_id, 0).changes]
 
 
+def overtakers(harness, request_id):
+    changes = for_pending(harness.state, request_id, 0).changes
+    return [
+        each for change in changes if change.what == "OVERTAKING" for each in change.request_ids
+    ]
+
+
 @pytest.mark.parametrize("size", [{"memory": 4096}, {"cpu": 2000, "memory": 1}])
 def test_omitting_the_changes_keeps_the_causes(size):
     harness = Harness(node("n", cpu=2000, memory=4096), allocate(cpu=1000, memory=4096))
@@ -35,14 +42,18 @@ def test_omitting_the_changes_keeps_the_causes(size):
     assert for_pending(harness.state, request_id, 0, without_changes=True) == full
 
 
-def test_remedy_names_the_requests_ahead():
+def test_remedy_names_the_requests_ahead_and_behind():
     harness = Harness(node("n", memory=4096), allocate(memory=4096))
     first, second, third = (queue(harness, memory=4096) for _ in range(3))
     release = "release 4 GB of memory on n"
-    assert remedy(harness, first) == [release]
+    assert remedy(harness, first) == [
+        release,
+        "it competes with 2 requests now behind it (ID 3, 4)",
+    ]
     assert remedy(harness, second) == [
         release,
         "1 request ahead of it could take the resources first (ID 2)",
+        "it competes with 1 request now behind it (ID 4)",
     ]
     assert (
         remedy(harness, third)[1]
@@ -58,27 +69,6 @@ def test_requests_for_other_nodes_kinds_and_quotas_are_no_rivals():
     queue(harness, memory=1024)
     assert remedy(harness, queue(harness, cpu=2000)) == ["release 2 cores on west"]
     assert remedy(harness, queue(harness, "q", disk=1024)) == ["raise the quota q by 1 GB of disk"]
-
-
-def test_request_that_lacks_only_a_provider_has_no_rival_for_nodes():
-    harness = Harness(node("n", ("T4",), cpu=8000), provider("p", db_connections=2000))
-    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000, gpu=1000))
-    queue(harness, cpu=8000)
-    queue(harness, cpu=2000, gpu=1000)
-    own = queue(harness, cpu=1000, db_connections=1000)
-    assert remedy(harness, own) == ["release 1 connection on p"]
-    harness.release(1)
-    assert own not in harness.state.queue.requests
-
-
-def test_request_that_waits_for_its_quota_brings_no_rival_for_nodes_back():
-    harness = Harness(node("n", cpu=8000), provider("p", db_connections=2000), quota("q", cpu=1000))
-    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000))
-    harness.submit(allocate("q", cpu=1000))
-    queue(harness, cpu=8000)
-    queue(harness, "q", cpu=1000)
-    own = queue(harness, cpu=1000, db_connections=1000)
-    assert remedy(harness, own) == ["release 1 connection on p"]
 
 
 @pytest.mark.parametrize(
@@ -103,18 +93,17 @@ def test_request_that_the_release_would_start_is_a_rival_for_the_node(rival):
         pytest.param({}, {}, id="number of allocations"),
     ],
 )
-@pytest.mark.parametrize(("cores", "is_rival"), [(8000, True), (9000, False)])
-def test_request_that_the_release_starts_on_an_idle_node_is_a_rival(held, rival, cores, is_rival):
+def test_request_that_the_release_starts_on_an_idle_node_is_a_rival(held, rival):
     harness = Harness(node("n", cpu=9000), allocate(cpu=1000), provider("l", api_quota=1000))
     harness.submit(
         provider("p", db_connections=1000), quota_with("q", allocations_max=1 + len(held))
     )
     holder = harness.submit(allocate("q", db_connections=1000, **held)).subject
-    rival_id = queue(harness, "q", cpu=cores, **rival)
+    rival_id = queue(harness, "q", cpu=8000, **rival)
     own = queue(harness, "other", cpu=4000, db_connections=1000)
-    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})") == is_rival
+    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})")
     harness.release(holder)
-    assert (own in harness.state.queue.requests) == is_rival
+    assert own in harness.state.queue.requests
 
 
 def test_waiting_migration_that_would_fill_the_freed_node_is_a_rival():
@@ -133,54 +122,50 @@ def test_waiting_migration_is_a_rival_only_for_what_it_needs():
     harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
     harness.submit(allocate(db_connections=1000), allocate(cpu=2000))
     harness.submit(commands.Drain("old", harness.state.now_ms + HOUR, moves=True))
-    assert remedy(harness, queue(harness, cpu=1000, db_connections=1000)) == [
-        "release 1 connection on p"
-    ]
+    assert remedy(harness, queue(harness, db_connections=1000)) == ["release 1 connection on p"]
     assert (
         remedy(harness, queue(harness, cpu=4000))[-1]
         == "waiting migrations and reservations are ahead of it (1)"
     )
 
 
-@pytest.mark.parametrize(("holders", "overtaking"), [(1, 0), (2, 1)])
-def test_smaller_request_overtakes_only_between_two_releases(holders, overtaking):
-    harness = Harness(node("n", cpu=4000), allocate(cpu=4000 // holders, count=holders))
-    large, _ = queue(harness, cpu=4000), queue(harness, cpu=2000)
-    assert sum("overtake" in each for each in remedy(harness, large)) == overtaking
+def test_smaller_request_may_overtake_between_two_releases():
+    harness = Harness(node("n", cpu=4000), allocate(cpu=2000, count=2))
+    large, small = queue(harness, cpu=4000), queue(harness, cpu=2000)
+    assert overtakers(harness, large) == [small]
 
 
 @pytest.mark.parametrize("kind", ["db_connections", "cpu"])
-@pytest.mark.parametrize(("held", "overtakes"), [((7, 7), False), ((9, 5), True), ((14,), True)])
-def test_larger_team_overtakes_only_if_a_release_can_make_it_smaller(kind, held, overtakes):
+@pytest.mark.parametrize("held", [(9, 5), (14,)])
+def test_larger_team_may_overtake_if_a_release_makes_it_smaller(kind, held):
     harness = Harness(node("n", cpu=20, memory=99), provider("p", db_connections=20))
     harness.submit(*(allocate("etl", **{kind: each}) for each in held))
     harness.submit(allocate("audit", **{kind: 6}))
-    queue(harness, "etl", **{kind: 2})
+    rival = queue(harness, "etl", **{kind: 2})
     own = queue(harness, "audit", memory=1, **{kind: 2})
-    assert any("overtake" in each for each in remedy(harness, own)) == overtakes
+    assert overtakers(harness, own) == [rival]
     harness.release(1)
-    assert harness.events(Granted)[-2].agent_type == ("etl" if overtakes else "audit")
+    assert harness.events(Granted)[-2].agent_type == "etl"
 
 
 def test_larger_team_may_overtake_if_a_release_changes_the_ranking_resource():
     harness = Harness(node("n", cpu=20), provider("p", db_connections=20))
     harness.submit(allocate("etl", db_connections=7, count=2))
     harness.submit(allocate("audit", db_connections=6, cpu=19))
-    _, own = (queue(harness, team, db_connections=2, cpu=1) for team in ("etl", "audit"))
-    assert "overtake" in remedy(harness, own)[-1]
+    rival, own = (queue(harness, team, db_connections=2, cpu=1) for team in ("etl", "audit"))
+    assert overtakers(harness, own) == [rival]
     harness.release(1)
     assert own in harness.state.queue.requests
 
 
-@pytest.mark.parametrize(("cards", "overtakes"), [(2, True), (8, False)])
-def test_larger_team_may_overtake_if_a_raised_quota_leaves_gpus_as_scarce(cards, overtakes):
-    harness = Harness(node("n", ("T4",) * cards, cpu=99_000), quota("team", cpu=6000))
+def test_larger_team_may_overtake_if_a_raised_quota_leaves_gpus_as_scarce():
+    harness = Harness(node("n", ("T4",) * 2, cpu=99_000), quota("team", cpu=6000))
     harness.submit(quota("etl", "team"), quota("audit", "team"))
     harness.submit(allocate("etl", cpu=4000), allocate("audit", cpu=1000, gpu=1000))
-    _, own = (queue(harness, team, cpu=4000, gpu=1000) for team in ("etl", "audit"))
-    assert any("overtake" in each for each in remedy(harness, own)) == overtakes
+    rival, own = (queue(harness, team, cpu=4000, gpu=1000) for team in ("etl", "audit"))
+    assert overtakers(harness, own) == [rival]
     harness.submit(quota("team", cpu=9000))
-    assert harness.events(Granted)[-1].agent_type == ("etl" if overtakes else "audit")
+    assert harness.events(Granted)[-1].agent_type == "etl"
 
 
 def test_remedy_makes_room_for_a_whole_gang():

@@ -2,18 +2,18 @@
 
 import pytest
 
-from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
+from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query.explanation.blockers import find_blocker_sets
 from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.explanation.rivals import add_rivals
-from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
+from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import Harness
 
 DAY_MS = 86_400_000
 FLEET = (
     node("n1", cpu=8000),
-    node("n2", cpu=8000),
+    node("n2", ("T4",), cpu=8000),
     provider("postgresql", db_connections=1000),
     provider("redis", db_connections=2000),
     provider("openai", api_quota=2000),
@@ -35,8 +35,9 @@ def job(team, database="", **demand):
         job("b", "redis", duration_ms=60_000),
         job("b", api_quota=1000),
         job("capped"),
+        job("b", gpu=1000),
     ],
-    ids=["named provider", "planned", "other kind", "quota"],
+    ids=["named provider", "planned", "other kind", "quota", "gpu"],
 )
 def test_release_alone_admits_a_request_behind_another_backlog(other, bookings):
     booking = reserve(cpu=1000, start_ms=DAY_MS, duration_ms=60_000)
@@ -47,6 +48,15 @@ def test_release_alone_admits_a_request_behind_another_backlog(other, bookings):
     changes = add_rivals(state, queued, find_blocker_sets(state, queued)).changes
     assert [(each.what, each.subject) for each in changes] == [("FREE", "postgresql")]
     harness.release(holder)
+    assert waiter not in harness.state.queue.requests
+
+
+def test_raising_a_quota_alone_admits_a_request_behind_the_backlog_of_an_api():
+    backlog = [job("b", api_quota=1000, duration_ms=60_000)] * 30
+    harness = Harness(*FLEET, *backlog, job("capped"), job("capped"), replicas=None)
+    waiter = harness.submit(job("capped")).subject
+    assert named_rivals(harness, waiter) == []
+    harness.submit(quota("capped", cpu=3000))
     assert waiter not in harness.state.queue.requests
 
 
@@ -66,32 +76,6 @@ def named_rivals(harness, request_id):
     return [each for change in changes for each in change.request_ids]
 
 
-def full_nodes(limit, priority=MEDIUM):
-    """Fill a small node by `acme` (allocation 1), which is at its limit, and a large one by `etl` (2)."""
-    harness = Harness(node("small", cpu=2000), limit, allocate("acme", cpu=2000, priority=priority))
-    harness.submit(node("large", cpu=8000), allocate("etl", cpu=8000, priority=HIGH))
-    return harness
-
-
-@pytest.mark.parametrize("priority", [MEDIUM, HIGH])
-@pytest.mark.parametrize(
-    "limit",
-    [
-        quota("acme", cpu=2000),
-        quota_with("acme", allocations_max=1),
-        quota_with("acme", agent_limits=(("cpu", 2000),)),
-    ],
-    ids=["limit", "allocations", "per agent"],
-)
-def test_request_that_waits_only_for_its_quota_is_no_rival(limit, priority):
-    harness = full_nodes(limit)
-    harness.submit(job("acme", priority=priority))
-    waiter = harness.submit(allocate("b", cpu=8000, wait_ms=DAY_MS)).subject
-    assert named_rivals(harness, waiter) == []
-    harness.release(2)
-    assert waiter not in harness.state.queue.requests
-
-
 def test_request_is_a_rival_if_the_release_may_free_its_quota():
     harness = Harness(node("n", cpu=8000), quota("acme", cpu=4000))
     harness.submit(allocate("acme", cpu=4000), allocate("etl", cpu=4000))
@@ -103,7 +87,9 @@ def test_request_is_a_rival_if_the_release_may_free_its_quota():
 
 
 def test_request_is_a_rival_if_it_may_preempt_for_its_quota():
-    harness = full_nodes(quota("acme", cpu=2000), priority=LOW)
+    harness = Harness(node("small", cpu=2000), quota("acme", cpu=2000))
+    harness.submit(allocate("acme", cpu=2000, priority=LOW))
+    harness.submit(node("large", cpu=8000), allocate("etl", cpu=8000, priority=HIGH))
     harness.submit(SetQueue(preemption=LOWER_PRIORITY))
     rival = harness.submit(job("acme", priority=HIGH)).subject
     waiter = harness.submit(allocate("b", cpu=8000, wait_ms=DAY_MS)).subject

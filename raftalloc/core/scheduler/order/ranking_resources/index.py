@@ -203,14 +203,6 @@ class RankingResourceIndex:
             self._matrix_version = _OUTDATED  # Rejected requests must not grow the index for ever.
         return profile
 
-    def times_of(self, state: State, slots: Column) -> Column:
-        """Return how many times each bucket's request fits in its supplies, as in `DemandProfiles.parts`."""
-        profiles = self.profiles
-        profiles.mark_suppliers(state)
-        profiles.recount(state, self.needed)
-        work.spend(20 + len(slots) // 20)
-        return profiles.times[profiles.parts[:, self._profile_of_slot[slots]]]
-
     def tight_of_slot(self, slot: int) -> Iterable[RankingResource]:
         profile, _ = self._members.get(slot, (None, ""))
         return self.contest.overlapping(profile.tight + profile.fallbacks) if profile else ()
