@@ -9,7 +9,7 @@ them to minimal sets and finds the smallest change. `server.convert.explain` wor
     releases          for `blockers`: what must end so that a gang or a long request fits
     rivals            the pending requests that wait for the same short node, provider or quota
     contest           for `rivals`: what each queue bucket needs of the request's kinds
-    node_room         for `rivals`: whether the nodes have room for the request and all that could start
+    node_room         for `rivals`: the waiting work that cannot fill the request's nodes
     migration         where an allocation would move, or why it cannot
     node_comparison   the chosen node of a past decision, beside the runner-up
 """

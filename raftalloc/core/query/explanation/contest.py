@@ -85,12 +85,18 @@ class Contest:
     def head(self, position: int) -> Queued:
         return self.state.queue.requests[self._buckets.head.item(self.slots[position])].queued
 
+    def kinds_of(self, scope: int) -> list[int]:
+        """Return the columns of all kinds that nodes, or providers, supply."""
+        kinds = self.state.kinds
+        return [
+            each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == scope
+        ]
+
     def needs_any(self, columns: list[int]) -> BucketMask:
         """Select the buckets that may need one of some kinds."""
+        parts = [each for column in columns for each in self.state.kinds.sums.get(column, [column])]
         found: BucketMask = self.is_opaque & bool(columns)
-        for column in columns:
-            parts = self.state.kinds.sums.get(column, [column])
-            found |= self._buckets.needs(self.slots, parts).any(axis=1)
+        found |= self._buckets.needs(self.slots, parts).any(axis=1)
         return found
 
     def under_quota(self, row: int) -> BucketMask:

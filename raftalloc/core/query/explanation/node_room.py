@@ -1,4 +1,4 @@
-"""Tell whether the nodes have room for a request, whatever else starts after a suggested change.
+"""Find the waiting work that needs the nodes of a request, but cannot fill them after a suggested change.
 
 Only work that gets its other resources and its quota can take a node. A thousand requests that wait for
 a full database take no cores from a request that waits for an API.
@@ -14,7 +14,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.model import records
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.quantities import GPU, PROVIDER
 from raftalloc.core.placement.timeline import allocations_on
 from raftalloc.core.query.explanation.contest import BucketMask, Contest
 from raftalloc.core.query.holders import offering_providers
@@ -27,13 +27,31 @@ from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.root import State
 
 
-def has_room_for_all(contest: Contest, nodes: Mask, others: BucketMask) -> bool:
-    """Return whether the request fits one of `nodes`, wherever the members of `others` are placed."""
+def harmless_buckets(contest: Contest, nodes: Mask, among: BucketMask) -> BucketMask:
+    """Select the buckets that may stay in the queue, if the request has room on `nodes` now."""
+    with_provider = among & contest.needs_any(contest.kinds_of(PROVIDER)) & ~contest.is_opaque
+    bounds = list(_startable_by_family(contest, among if nodes.any() else with_provider))
+    # If the whole queue is too much, those that need only nodes are rivals, and leave.
+    for others in (among, with_provider):
+        excess = sum(
+            contest.waiting[family].sum() - most for family, most in bounds if others[family].all()
+        )
+        if _has_room(contest, nodes, others, contest.waiting[others].sum() - excess):
+            return others
+    # However short the nodes are, a family that cannot start takes nothing.
+    found = np.zeros_like(among)
+    for family, most in bounds:
+        if not most:
+            found |= family
+    return found
+
+
+def _has_room(contest: Contest, nodes: Mask, others: BucketMask, members: int) -> bool:
+    """Return whether the request fits one of `nodes`, wherever `members` of `others` are placed."""
     state, demand = contest.state, contest.demand
     if contest.members > 1:
         return False
     free = contest.unbooked
-    members = _count_startable(contest, others)
     is_countable = not (demand.gpu or contest.is_opaque[others].any())
     is_ample = nodes & is_countable
     # The members that it takes to leave a node too little for the request.
@@ -51,17 +69,15 @@ def has_room_for_all(contest: Contest, nodes: Mask, others: BucketMask) -> bool:
     return bool(is_ample.any() or to_fill.sum() > members)
 
 
-def _count_startable(contest: Contest, among: BucketMask) -> int:
-    """Bound the members of some buckets that the fleet and their quotas may admit."""
+def _startable_by_family(contest: Contest, among: BucketMask) -> Iterator[tuple[BucketMask, int]]:
+    """Yield each family of buckets, and the most members that the fleet and its quotas may admit."""
     state = contest.state
     requests, buckets = state.queue.requests, state.queue.buckets
     planned = [requests[each].slot for each in state.planned_starts.by_id if each in requests]
     is_old = slot_classes(state) == OVERDUE
     if ageing_ms := state.queue.settings.ageing_ms:
         is_old |= buckets.queued_ms <= state.now_ms - ageing_ms
-    found = among & (contest.waiting > 0)
-    members = int(contest.waiting[found].sum())
-    for head, is_family in contest.families(found):
+    for head, is_family in contest.families(among):
         slots = contest.slots[is_family]
         most = waiting = int(contest.waiting[is_family].sum())
         may_hold = bool(is_old[slots].any())
@@ -70,8 +86,7 @@ def _count_startable(contest: Contest, among: BucketMask) -> int:
                 most = min(most, amount // least)
         # A plan keeps capacity for a request that cannot start yet.
         most += sum(buckets.members.item(slot) for slot in planned if slot in slots)
-        members -= max(waiting - most, 0)
-    return members
+        yield is_family, min(most, waiting)
 
 
 def _obtainable_amounts(
@@ -86,8 +101,10 @@ def _obtainable_amounts(
     demand = compile_pending(state, queued)
     grown = [each.kind for each in changes if each.what in (records.ADD, records.GROW)]
     freed = [state.fleet.row(each.subject) for each in changes if each.what == records.FREE]
-    yield from ((column, state.fleet.totals[column]) for column, _ in demand.node_parts)
     waiters = _ranked_holders(state, slots)
+    for column, _ in demand.node_parts:
+        if column not in contest.needs:
+            yield column, state.fleet.totals[column]
     for column, _ in demand.provider_parts:
         if state.kinds.names[column] not in grown:
             rows = offering_providers(state, demand, column).tolist()

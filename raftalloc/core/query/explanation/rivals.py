@@ -27,7 +27,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.query.explanation.contest import BucketMask, Contest
 from raftalloc.core.query.explanation.explain import PROMISED
-from raftalloc.core.query.explanation.node_room import has_room_for_all
+from raftalloc.core.query.explanation.node_room import harmless_buckets
 from raftalloc.core.query.holders import offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
@@ -137,14 +137,14 @@ def _shares_provider(contest: Contest) -> BucketMask:
 def _shares_node(contest: Contest, among: BucketMask) -> BucketMask:
     """Select the buckets that can use a node of the request, if they could leave it no room."""
     state, fleet = contest.state, contest.state.fleet
-    found = among & contest.needs_any(_contested_node_kinds(contest))
+    found = among & (contest.waiting > 0) & contest.needs_any(_contested_node_kinds(contest))
     if any(_opens_unknown_nodes(state, each) for each in contest.changes):
         return found
     nodes = feasible_nodes(state, FreeCapacity(state), contest.demand)
     subjects = (each.subject for each in contest.changes if each.what in records.FLEET_CHANGES)
     changed = [row for row in map(fleet.row, subjects) if row >= 0 and fleet.is_node[row]]
-    if not changed and has_room_for_all(contest, nodes, found):
-        return np.zeros_like(found)
+    # A node that must be changed has room for the request alone.
+    found &= ~harmless_buckets(contest, np.zeros_like(nodes) if changed else nodes, found)
     nodes[changed] = True
     for head, is_family in contest.families(found):
         other = feasibility.compile_pending(state, head)
@@ -158,11 +158,10 @@ def _shares_node(contest: Contest, among: BucketMask) -> BucketMask:
 
 def _contested_node_kinds(contest: Contest) -> list[int]:
     """Return the kinds by which other work can keep the request off a node."""
-    state, kinds = contest.state, contest.state.kinds
     columns = [column for column, _ in contest.demand.node_parts]
-    if columns and imposed_end.applies(state, contest.queued):
+    if columns and imposed_end.applies(contest.state, contest.queued):
         # A reservation may end the request, but to a plan it has no end. So any plan on its node blocks it.
-        return [each for each in kinds.supplied_columns() if kinds.scope(kinds.names[each]) == NODE]
+        return contest.kinds_of(NODE)
     return columns
 
 

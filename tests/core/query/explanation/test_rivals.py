@@ -60,6 +60,26 @@ def test_raising_a_quota_alone_admits_a_request_behind_the_backlog_of_an_api():
     assert waiter not in harness.state.queue.requests
 
 
+@pytest.mark.parametrize("duration_ms", [0, 60_000])
+def test_backlog_of_an_api_is_unnamed_beside_a_queue_for_nodes(duration_ms):
+    backlog = [job("b", api_quota=1000, duration_ms=duration_ms)] * 30
+    harness = Harness(*FLEET, node("n3", cpu=7000), *backlog, replicas=None)
+    harness.submit(job("etl", "postgresql"))
+    large = [harness.submit(allocate("c", cpu=8000, wait_ms=DAY_MS)).subject for _ in range(9)]
+    waiter = harness.submit(job("etl", "postgresql")).subject
+    assert named_rivals(harness, waiter) == [
+        each for each in large if each in harness.state.queue.requests
+    ]
+
+
+def test_backlog_of_a_full_api_is_no_rival_for_a_short_node():
+    harness = Harness(*FLEET, *[job("b", api_quota=1000)] * 30, replicas=None)
+    harness.submit(allocate("c", cpu=5000, count=2))
+    waiter = harness.submit(allocate("etl", cpu=4000, wait_ms=DAY_MS)).subject
+    assert waiter in harness.state.queue.requests
+    assert named_rivals(harness, waiter) == []
+
+
 def test_work_on_another_provider_does_not_count_as_overtaking():
     harness = Harness(*FLEET, job("etl", "postgresql"), replicas=None)
     waiter = harness.submit(job("etl", "postgresql")).subject
