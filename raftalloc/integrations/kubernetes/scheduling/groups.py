@@ -18,6 +18,16 @@ those allocations. For a Job with a parallelism of 2:
 
 No victim leaves for an expected pod (see `placement.preemptors`), so a Job that preempts is resumed
 before its grant. A resumed Job that does not create its pods holds nothing until they exist.
+
+Each reconciliation finds the group in one of these phases. No phase is stored, and one may run several timers:
+
+    blocked     a delay, or a missing member, object or ResourceQuota room    `_withdraw`, `_suspend`
+    creating    a resumed Job must create its pods before it is queued        `_await_creation`
+    claiming    Kubernetes has yet to create the pods' ResourceClaims         `_start`
+    sampling    a Job's real pods must be seen before it is queued            `_sample`
+    queued      the gang keeps one request                                    `_request`
+    granted     the spare allocations fit the gang                            `_admit`
+    running     a member runs, or waits as a single                           `_maintain`
 """
 
 from __future__ import annotations
@@ -270,7 +280,7 @@ class GroupScheduler:
     def _has_persisted(self, group: _Group, condition: Hashable, seconds: float) -> bool:
         """Return whether every reconciliation for `seconds` has found this condition.
 
-        `condition` is any key. Including a measure of progress in it restarts the timer on progress.
+        `condition` is a name, or a tuple that starts with one. A change in the rest restarts the timer.
         Until the time is up, this also schedules the reconciliation that checks again.
         """
         now = monotonic()
@@ -280,7 +290,7 @@ class GroupScheduler:
             self._queue.add_after(group.agent, since + seconds - now)
         return now >= since + seconds
 
-    def _timeout(self, group: _Group) -> float:
+    def _pod_timeout(self, group: _Group) -> float:
         """Return the time to wait for a missing pod."""
         timeout = self._requeuer.bind_timeout
         owners = {pod.owner for pod in group.waiting if isinstance(pod, ExpectedPod)}
@@ -318,7 +328,10 @@ class GroupScheduler:
             if not await self._sample(group, demand, is_rejected=True):
                 await self._suspend(group)
             return
-        if await self._await_claims(group, demand):
+        if missing := sum(pod.charge.awaits_claim for pod in demand.essential_pods):
+            # Kubernetes has yet to create claims. A ResourceQuota may refuse them for long.
+            if self._has_persisted(group, ("claims", missing), INCOMPLETE_SECONDS):
+                await self._withdraw(group)
             return
         if await requester.restore_priority(agent, demand, group.spare):
             return
@@ -342,13 +355,6 @@ class GroupScheduler:
             return Gang(pods[: gang.minimum])  # Unequal members can have no minimum.
         return gang._replace(pods=pods)
 
-    async def _await_claims(self, group: _Group, demand: Demand) -> bool:
-        """Return whether Kubernetes has yet to create claims. A ResourceQuota may refuse them for long."""
-        missing = sum(pod.charge.awaits_claim for pod in demand.essential_pods)
-        if missing and self._has_persisted(group, ("claims", missing), INCOMPLETE_SECONDS):
-            await self._withdraw(group)
-        return bool(missing)
-
     async def _withdraw(self, group: _Group) -> None:
         self._requester.waits.stop(group.agent)
         await self._release_others(group, [])
@@ -359,16 +365,17 @@ class GroupScheduler:
         A grant would lie idle for as long as Kubernetes refuses the pods or backs off.
         """
         # Expected pods have their Job's UID.
-        missing = Counter(pod.uid for pod in demand.essential_pods)
+        counts = Counter(pod.uid for pod in demand.essential_pods)
         for job in group.jobs:
-            if job.is_suspended or not missing[job.pod.uid] or self._jobs.ungrouped(job):
+            missing = counts[job.pod.uid]
+            if job.is_suspended or not missing or self._jobs.ungrouped(job):
                 continue
             if not group.spare and (job.is_prepared or job.has_created_nothing):
                 return True
-            seconds = INCOMPLETE_SECONDS if job.has_start_time else self._timeout(group)
+            seconds = INCOMPLETE_SECONDS if job.has_start_time else self._pod_timeout(group)
             if job.has_created_nothing:
                 seconds = REFUSED_SECONDS
-            if self._has_persisted(group, (job.pod.uid, missing[job.pod.uid], seconds), seconds):
+            if self._has_persisted(group, ("creation", job.pod.uid, missing, seconds), seconds):
                 return True
         return False
 
@@ -390,7 +397,7 @@ class GroupScheduler:
             self._requester.report(agent, missing, "WaitingForPods", message, warning=True)
         # Partly created gangs could each hold the ResourceQuota that the other needs.
         is_partial = len(missing) < len(demand.essential_pods)
-        timeout = self._timeout(group)
+        timeout = self._pod_timeout(group)
         if is_partial and self._has_persisted(group, ("missing", len(missing)), timeout):
             problem = f"{len(missing)} pods were not created within {timeout:g}s"
             await self._requeuer.requeue(agent, f"{problem}; see the Job's other events")
@@ -546,7 +553,7 @@ class GroupScheduler:
             delay = _suspension_delay(job, is_queued=is_queued)
             if self._sampler.is_recent(job) and job.has_deadline:
                 delay = 0  # Its deadline must not run.
-            if self._has_persisted(group, (job.pod.uid, missing), delay):
+            if self._has_persisted(group, ("suspend", job.pod.uid, missing), delay):
                 message = "The Job is suspended until its resources are granted"
                 await self._requeuer.suspend(job, "Waiting", message, warning=False)
 
@@ -572,9 +579,8 @@ class GroupScheduler:
             # Other groups must see the claim before this one's next await.
             self._room.update(group.agent, claim=need, wait=None)
             return True
-        if self._room.exceeds_limit(need) or self._has_persisted(
-            group, "shortage", QUOTA_LAG_SECONDS
-        ):
+        can_never_fit = self._room.exceeds_limit(need)
+        if can_never_fit or self._has_persisted(group, "shortage", QUOTA_LAG_SECONDS):
             group.unmet_need = need
             self._requester.report(group.agent, missing, "WaitingForResourceQuota", shortage)
             await self._release_others(group, [])
@@ -623,11 +629,12 @@ class GroupScheduler:
         is_new = unix_time() < parse_time(job.pod.created) + CREATION_SECONDS
         has_work = job.has_ended_pods or not is_new
         message = f"Pod {pod.name} has no allocation"
+        condition = "unallocated", pod.uid
         if job.minimum == 1 and has_work and self._requeuer.disruptions.started_pods(job):
             # Its replacement has no gate either, so leave a pod for as long as it takes no node.
-            if pod.node and self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
+            if pod.node and self._has_persisted(group, condition, SUSPEND_AFTER_SECONDS):
                 await self._requeuer.evict(pod, message)
-        elif self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
+        elif self._has_persisted(group, condition, SUSPEND_AFTER_SECONDS):
             await self._requeuer.suspend(job, "Requeued", message)
 
     async def _release_others(self, group: _Group, kept: Sequence[Allocation]) -> None:
@@ -659,7 +666,7 @@ class GroupScheduler:
         await self._resume(group, {pod.owner for pod in waiting})
         await self._adopt(group, pairs)
         if running and len(joining) < len(waiting) and self._is_stalled(group, running):
-            message = f"A member was not replaced within {self._timeout(group):g}s"
+            message = f"A member was not replaced within {self._pod_timeout(group):g}s"
             await self._requeuer.requeue(group.agent, message)
         elif running:
             await self._check_binding(group, running)
@@ -703,9 +710,8 @@ class GroupScheduler:
             return []
         # A request keeps its turn between the eviction of such a pod and its replacement.
         pending = [each for each in group.spare if each.state == Allocation.STATE_WAITING]
-        if not (
-            pending or all(pod.is_managed for job in jobs for pod in self._jobs.ungrouped(job))
-        ):
+        ungrouped = (pod for job in jobs for pod in self._jobs.ungrouped(job))
+        if not pending and any(not pod.is_managed for pod in ungrouped):
             demand = build_demand(expected)
             await self._requester.submit(group.agent, replace(demand, key=_request_key(group)))
         return pending
@@ -768,19 +774,17 @@ class GroupScheduler:
         # But an allocation that a waiting pod cannot use may hold the quota that the pod needs.
         is_every_pod_paired = len(pairs) == len(group.waiting)
         if has_other_owner and is_every_pod_paired:
-            candidates += filter(self._is_usable, group.spare)
+            live = [each for each in group.spare if each.state == Allocation.STATE_LIVE]
+            candidates += [each for each in live if self._is_open(each.node_id)]
         # An elastic Job keeps a grant only while it creates its first pods.
         is_elastic = any(job.minimum for job in group.jobs)
-        timeout = CREATION_SECONDS if is_elastic else self._timeout(group)
+        timeout = CREATION_SECONDS if is_elastic else self._pod_timeout(group)
         progress = len(group.pods) if is_elastic else 0
         return [
             allocation
             for allocation in candidates
-            if not self._has_persisted(group, (allocation.id, progress), timeout)
+            if not self._has_persisted(group, ("spare", allocation.id, progress), timeout)
         ]
-
-    def _is_usable(self, allocation: Allocation) -> bool:
-        return allocation.state == Allocation.STATE_LIVE and self._is_open(allocation.node_id)
 
     def _is_open(self, name: str) -> bool:
         node = self._view.nodes.items.get(name)
@@ -791,12 +795,11 @@ class GroupScheduler:
         needed = self._count_needed(group, running)
         # A terminating member on a healthy node will free its allocation for a replacement.
         leaving = sum(pod.is_deleting and self._is_open(pod.node) for pod in group.pods)
-        # As the timer's key, this restarts the timeout whenever the running members change, and
-        # when a back-off ends.
-        timeout = self._timeout(group)
-        progress = frozenset(pod.uid for pod in running), timeout
+        timeout = self._pod_timeout(group)
+        # The timer restarts whenever the running members change, and when a back-off ends.
+        condition = "stalled", frozenset(pod.uid for pod in running), timeout
         is_short = len(running) + leaving < needed
-        return is_short and self._has_persisted(group, progress, timeout)
+        return is_short and self._has_persisted(group, condition, timeout)
 
     def _count_needed(self, group: _Group, running: list[Pod]) -> int:
         """Return the number of pods that must run, allowing for peers of `running` that have succeeded.
@@ -805,14 +808,11 @@ class GroupScheduler:
         """
         members = self._members.of(group.agent)
         active = [*running, *group.waiting]
-        allocations = filter(
-            None, (self._view.allocations.get(pod.allocation_id) for pod in running)
-        )
-        first_id = min((allocation.request_id for allocation in allocations), default=math.inf)
+        allocations = [self._view.allocations.get(pod.allocation_id) for pod in running]
+        first_id = min((each.request_id for each in allocations if each), default=math.inf)
         peers = sum(pod.has_succeeded and pod.allocation_id >= first_id for pod in members)
-        sizes = [pod.group_size for pod in active] + [
-            job.minimum for job in group.jobs if job.minimum
-        ]
+        sizes = [pod.group_size for pod in active]
+        sizes += [job.minimum for job in group.jobs if job.minimum]
         return min(count_needed(active, members, group.jobs), min(sizes) - peers)
 
 
