@@ -2250,7 +2250,7 @@ class Change(_message.Message):
     members), SHORTER (reduce the duration to `amount` ms), ATTRIBUTE (add the attribute to
     nodes), UNTHROTTLE (lower the node's measured use to `amount` thousandths), AHEAD (`amount`
     pending requests ahead of this one could take the resources first) or OVERTAKING (likewise
-    for later ones that could overtake it). DRAW means to submit the request with the reservation
+    for later ones, since the order can change). DRAW means to submit the request with the reservation
     `subject`.
     """
     subject: _builtins.str
