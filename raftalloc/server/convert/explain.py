@@ -63,7 +63,7 @@ _REMEDIES: Final = {
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
     records.UNTHROTTLE: "lower the measured {kind} use of {subject} to {percent:g}%",
     records.AHEAD: "{requests} ahead of it could take the resources first",
-    records.OVERTAKING: "it competes with {requests} now behind it",
+    records.OVERTAKING: "{requests} behind it may need the same nodes, providers or quota",
 }
 _SUBJECT_REMEDIES: Final = {
     records.FEWER: "reduce {subject} by {count}",

@@ -48,12 +48,12 @@ def test_remedy_names_the_requests_ahead_and_behind():
     release = "release 4 GB of memory on n"
     assert remedy(harness, first) == [
         release,
-        "it competes with 2 requests now behind it (ID 3, 4)",
+        "2 requests behind it may need the same nodes, providers or quota (ID 3, 4)",
     ]
     assert remedy(harness, second) == [
         release,
         "1 request ahead of it could take the resources first (ID 2)",
-        "it competes with 1 request now behind it (ID 4)",
+        "1 request behind it may need the same nodes, providers or quota (ID 4)",
     ]
     assert (
         remedy(harness, third)[1]
@@ -69,6 +69,24 @@ def test_requests_for_other_nodes_kinds_and_quotas_are_no_rivals():
     queue(harness, memory=1024)
     assert remedy(harness, queue(harness, cpu=2000)) == ["release 2 cores on west"]
     assert remedy(harness, queue(harness, "q", disk=1024)) == ["raise the quota q by 1 GB of disk"]
+
+
+def test_queue_for_cores_is_named_only_if_the_request_needs_a_node_too():
+    harness = Harness(node("n", cpu=8000), provider("p", db_connections=1000))
+    holder = harness.submit(allocate(db_connections=1000)).subject
+    harness.submit(allocate("b", cpu=6000))
+    large = queue(harness, "b", cpu=6000)
+    release = "release 1 connection on p"
+    request = allocate(db_connections=1000)
+    changes = for_request(harness.state, request, Origin().principal, 0).changes
+    assert [each.message for each in changes] == [release]
+    own = queue(harness, cpu=1000, db_connections=1000)
+    assert remedy(harness, own) == [
+        release,
+        f"1 request behind it may need the same nodes, providers or quota (ID {large})",
+    ]
+    harness.release(holder)
+    assert own not in harness.state.queue.requests
 
 
 @pytest.mark.parametrize(
