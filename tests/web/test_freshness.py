@@ -78,6 +78,7 @@ def test_queries_that_hang_leave_a_connection_for_the_health_check(page):
         assert len(held) <= 5
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("path", "name", "subject"),
     [("", "replicas", "replica health"), ("queue", "shortages", "shortages"), ("tokens", "tokens", "API use")],

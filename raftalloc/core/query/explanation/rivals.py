@@ -149,6 +149,9 @@ def _shares_node(contest: Contest, among: BucketMask) -> BucketMask:
     for head, is_family in contest.families(found):
         other = feasibility.compile_pending(state, head)
         usable = nodes & matching_nodes(state, other)
+        for column, _ in other.node_parts:
+            if column not in contest.needs:  # A change may add the request's own kinds to a node.
+                usable &= fleet.matrix.capacity[:, column] > 0
         if other.gpu:
             usable &= fleet.model_mask(*other.requested_cards).any(axis=1)
         if not usable.any():
