@@ -56,23 +56,30 @@ def list_trees(context: Context) -> dict[str, Path]:
 
 
 async def measure(context: Context) -> None:
+    turns = list(list_trees(context).items())
+    for run in range(context.runs):
+        for suffix, tree in turns:
+            await _measure_tree(context, tree, suffix, run)
+        # The speed of the machine drifts, so neither release always goes first.
+        turns.reverse()
+
+
+async def _measure_tree(context: Context, tree: Path, suffix: str, run: int) -> None:
     cases = context.cases or CASES
-    for suffix, tree in list_trees(context).items():
-        context.log(f"loading the cluster{suffix}")
-        directory = context.directory / f"{NAME}-{tree.name}"
-        cluster = trees.cluster_type(tree).create(directory, replicas=1, any_ports=True)
-        # The CLI and the UI's server come from the same tree as the replica.
-        with mock.patch.dict(os.environ, PYTHONPATH=str(tree), PYTHONSAFEPATH="1"):
-            async with cluster:
-                cluster.start()
-                await cluster.wait_leader()
-                async with cluster.client(timeout=_TIMEOUT_SECONDS) as client:
-                    await fleet.load(client, NODES // 30 if context.quick else NODES)
-                for _ in range(context.runs):
-                    if "queue_reads" in cases:
-                        await _measure_reads(context, cluster, suffix)
-                    if "queue_viewers" in cases:
-                        await _measure_latency(context, cluster, suffix)
+    context.log(f"loading the cluster{suffix}")
+    directory = context.directory / f"{NAME}-{tree.name}-{run}"
+    cluster = trees.cluster_type(tree).create(directory, replicas=1, any_ports=True)
+    # The CLI and the UI's server come from the same tree as the replica.
+    with mock.patch.dict(os.environ, PYTHONPATH=str(tree), PYTHONSAFEPATH="1"):
+        async with cluster:
+            cluster.start()
+            await cluster.wait_leader()
+            async with cluster.client(timeout=_TIMEOUT_SECONDS) as client:
+                await fleet.load(client, NODES // 30 if context.quick else NODES)
+            if "queue_reads" in cases:
+                await _measure_reads(context, cluster, suffix)
+            if "queue_viewers" in cases:
+                await _measure_latency(context, cluster, suffix)
 
 
 async def _measure_reads(context: Context, cluster: LocalCluster, suffix: str) -> None:
