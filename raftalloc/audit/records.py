@@ -43,6 +43,7 @@ LEADER_COMMANDS: Final = frozenset(
         "ExtendSeries",
         "SetCalendar",
         "ReportCards",
+        "CountEarlierSpending",
     )
 )
 """Commands that the leader proposes by itself, with the default origin."""

@@ -1,5 +1,6 @@
 """The commands show a new budget's true balance, the work that it spares, and the price of a refusal."""
 
+import csv
 import json
 import time
 
@@ -81,3 +82,12 @@ def test_refused_migration_names_the_budget(cli, fleet):
     assert "BUDGET_EXCEEDED" in cli(f'what-if "migrate {allocation_id(cli)}"').stdout
     cli("quota set t --budget cost=271/7d")
     cli(f"migrate {allocation_id(cli)}")
+
+
+def test_earlier_spending_is_not_recorded_as_the_operators_adjustment(cli, replica, fleet):
+    with replica.acquire({"cpu": 60}, agent_id="lab_1", local=False):
+        time.sleep(0.2)
+    cli("quota set lab --budget cpu=10h/9d")
+    rows = csv.DictReader(cli("audit log --kind budget --csv").stdout.splitlines())
+    actors = {row["principal"] for row in rows if row["event"] == "SpendingAdjusted"}
+    assert actors == {"system:cluster"}
