@@ -135,3 +135,12 @@ def test_no_example_is_invalid(replica, raftalloc):
 def test_name_of_an_adjustment_need_not_be_a_resource_kind(cli, name):
     cli(f"quota set team --adjustment '{name}=waits>5m: weight+20%, for=10m'")
     assert f"adjustment {name}: waits>5m: weight+20%, for=10m" in cli("quota show team").stdout
+
+
+@pytest.mark.parametrize("separator", [",", ", ", " "])
+def test_one_adjustment_argument_may_hold_several_rules(cli, separator):
+    rules = "busy=waits>5m: weight+20%, cooldown=1h, bound.weight=4", "calm=waiting<1: weight-10%"
+    cli(f"quota set team --adjustment '{separator.join(rules)}'")
+    shown = cli("quota show team").stdout
+    assert "adjustment busy: waits>5m: weight+20%, cooldown=1h, bound.weight=4" in shown
+    assert "adjustment calm: waiting<1: weight-10%" in shown

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import make_dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PANEL: Final = "Quota settings (unchanged unless passed; `none` clears)"
+_NEXT_RULE: Final = re.compile(r"[,\s](?!(?:for|cooldown|until)=|bound\.)(?=[A-Za-z][\w./:-]*=)")
 
 
 class Enforcement(StrEnum):
@@ -113,16 +115,18 @@ def parse_pairs(words: Sequence[str], *, field: str) -> dict[str, str]:
 
 
 def _parse_rules(words: Sequence[str], *, field: str) -> dict[str, str]:
-    """Split `NAME=RULE` arguments. Each is one rule, whose options have commas and equals signs."""
+    """Split `NAME=RULE` arguments. One may hold several, but a rule's options stay with it."""
     rules: dict[str, str] = {}
-    for word in words if list(words) != [NONE] else ():
+    if list(words) == [NONE]:
+        return rules
+    for word in (part for each in words for part in _NEXT_RULE.split(each.strip())):
         typed_name, sign, rule = word.partition("=")
         if not sign:
             raise InvalidRequest(field, f"{word!r:.40} is not NAME=RULE", "put a name before it")
         name = typed_name.strip().lower()
         if name in rules:
             raise InvalidRequest(f"{field}.{name}", "is specified twice", "name each rule once")
-        rules[name] = rule
+        rules[name] = rule.rstrip(", ")
     return rules
 
 
