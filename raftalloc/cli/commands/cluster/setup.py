@@ -78,7 +78,7 @@ def _diff_setup(connection: Connection, file: Path, *, prune: bool) -> bool:
     for change in [] if connection.as_json else plan.changes:
         print_change(change)
     _print_notes(plan)
-    _summarize(connection, plan, file, "would be made")
+    _summarize(connection, plan, file, "would be made", connection.call(plan.count_omitted))
     return bool(plan.changes)
 
 
@@ -100,10 +100,11 @@ def apply(
     if not everything:
         return apply_quota_file(connection, file, yes=yes)
     plan = compare(connection, load_config(file, {}, embedded=True), prune=prune)
+    omitted = connection.call(plan.count_omitted)  # The changes may end the caller's own access.
     with warning_about_budgets(connection):
         write(connection, plan, confirm=not yes and sys.stdin.isatty())
     warn_about_certificates(connection, plan.list_unbound_principals())
-    return _summarize(connection, plan, file, "made")
+    return _summarize(connection, plan, file, "made", omitted)
 
 
 @cluster_command
@@ -201,8 +202,7 @@ def _print_notes(plan: Plan) -> None:
         warn(plan.notes.pop(0))
 
 
-def _summarize(connection: Connection, plan: Plan, file: Path, outcome: str) -> None:
-    omitted = connection.call(plan.count_omitted)
+def _summarize(connection: Connection, plan: Plan, file: Path, outcome: str, omitted: int) -> None:
     if connection.as_json:
         output.show_json({"changes": list(map(asdict, plan.changes)), "omitted": omitted})
         return

@@ -48,3 +48,14 @@ def test_deleted_quota_that_is_gone_is_no_difference(cli):
     cli("apply --yes -f fleet.yaml")
     cli("diff --exit-code -f fleet.yaml")
     assert "not found: old" in cli("apply --yes -f fleet.yaml").stderr
+
+
+def test_apply_that_ends_the_callers_own_access_succeeds(cli):
+    cli("auth role set founder view audit manage-access")
+    cli("auth bind local --role founder")
+    cli("auth bind successor --role admin")
+    cli("auth unbind local --role admin")
+    write_file("roles: {custom: {founder: [view]}}\nbindings: {local: founder}")
+    printed = cli("apply --all -f fleet.yaml").stdout
+    assert "1 change made" in printed
+    assert "omits 1 object" in printed
