@@ -86,7 +86,7 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
             each.kind,
             format_number(each.allocated_hours),
             charts.bar(each.efficiency, 1, 10) if each.HasField("efficiency") else "",
-            format_share(each.efficiency) if each.HasField("efficiency") else "-",
+            _share(each.efficiency) if each.HasField("efficiency") else "-",
             format_number(each.idle_reserved_hours),
             format_number(each.preempted_hours),
             format_number(each.stranded_hours) if each.capacity_hours else "-",
@@ -108,9 +108,9 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
     loads = [
         (
             each.kind,
-            format_share(each.allocated_hours / each.capacity_hours),
-            format_share(each.measured_hours / each.measured_capacity_hours),
-            format_share(each.measured_capacity_hours / each.capacity_hours),
+            _share(each.allocated_hours / each.capacity_hours),
+            _share(each.measured_hours / each.measured_capacity_hours),
+            _share(each.measured_capacity_hours / each.capacity_hours),
         )
         for each in response.kinds
         if each.measured_capacity_hours and each.capacity_hours
@@ -123,7 +123,7 @@ def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
             *map(format_number, (each.requested, each.used, each.peak)),
             "-" if each.advice == "none" else format_number(each.suggested),
             each.unit,
-            format_share(each.coverage),
+            _share(each.coverage),
             each.note or each.advice,
         )
         for each in response.sizes
@@ -148,7 +148,7 @@ def print_bottlenecks(response: analytics_pb2.BottlenecksResponse) -> None:
             str(rank),
             each.description,
             charts.bar(each.share, 1, 10),
-            format_share(each.share),
+            _share(each.share),
             _seconds(each.wait_seconds),
             str(each.rejections),
             each.suggestion,
@@ -391,6 +391,11 @@ def _table(
         output.print_table(output.table(title, columns, rows, _OPTIONAL_COLUMNS))
     elif empty:
         output.print_line(empty)
+
+
+def _share(fraction: float) -> str:
+    """A script may read a piped share as a number, so only a terminal gets `<1%`."""
+    return format_share(fraction) if output.is_brief() or fraction >= 0.01 else f"{fraction:.0%}"
 
 
 def _time(at_ms: int) -> str:

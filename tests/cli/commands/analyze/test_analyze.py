@@ -7,7 +7,9 @@ import math
 import pytest
 
 from raftalloc import Rejected, ResourceRequest
-from raftalloc.cli import charts
+from raftalloc.api.v1.analytics_pb2 import BottlenecksResponse
+from raftalloc.cli import charts, output
+from raftalloc.cli.commands.analyze.text import print_bottlenecks
 
 ANALYSES = ("trends", "efficiency", "bottlenecks", "forecast", "cost")
 FORMULA = "=1+1"
@@ -267,3 +269,10 @@ def test_the_managers_take_two_groupings_and_trends_refuse_them(cli, replica, bu
     assert "n1" in {each.subgroup for each in replica.usage_report(("team", "node")).lines}
     assert {each.subgroup for each in replica.analyze_cost(["day", "agent"]).groups} == {"a"}
     assert "one field" in cli("analyze trends --by team --by pool", 2).stderr
+
+
+@pytest.mark.parametrize(("is_terminal", "smallest"), [(True, "<1%"), (False, "0%")])
+def test_piped_share_is_a_number(monkeypatch, capsys, is_terminal, smallest):
+    monkeypatch.setattr(output, "is_brief", lambda: is_terminal)
+    print_bottlenecks(BottlenecksResponse(bottlenecks=[{"share": 0.625}, {"share": 0.004}]))
+    assert [word for word in capsys.readouterr().out.split() if "%" in word] == ["63%", smallest]
