@@ -5,6 +5,9 @@ cores, and request 6 waits for an API. Request 5 is named as `AHEAD`, and reques
 
 A supply is short if it cannot serve the whole queue. The advised change can reorder the queue, so every request
 that needs a short supply counts, wherever it ranks. The change admits the request once they are gone.
+
+A queue that cannot take the request's turn is left out: one that waits only for its own quota, and one for a
+node or provider that the request has now.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.query.explanation.contest import BucketMask, Contest
 from raftalloc.core.query.explanation.explain import PROMISED
 from raftalloc.core.query.explanation.node_room import harmless_buckets
+from raftalloc.core.query.explanation.plans_ahead import depends_on_plans
+from raftalloc.core.query.explanation.provider_waits import Room, room_after_release
+from raftalloc.core.query.explanation.quota_waiters import QuotaWaiters
 from raftalloc.core.query.holders import offering_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
@@ -39,6 +45,8 @@ from raftalloc.core.state.root import State
 
 LISTED_MAX: Final = 100
 NAMED_MAX: Final = 5
+COMPARED_MAX: Final = 64
+"""Buckets whose quotas are checked. The others count as rivals."""
 WAITS: Final = "migrations and reservations"
 """The subject of an `AHEAD` change that counts these, and not requests."""
 
@@ -53,15 +61,17 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
     options = feasibility.request_options(state, queued)
     _, option, demand = next(each for each in options if each[0] == number)
     found = []
+    room = None
+    if isinstance(demand, Demand):
+        room = room_after_release(state, option, demand, changes)
     if state.queue.requests and isinstance(demand, Demand):
-        rivals = _find_rivals(Contest(state, option, demand, changes))
+        rivals = _find_rivals(Contest(state, option, demand, changes), room)
         found = [
             Change(what, "", "", len(ids), number, request_ids=tuple(ids[:LISTED_MAX].tolist()))
             for what, ids in zip((AHEAD, OVERTAKING), rivals, strict=True)
             if len(ids)
         ]
-    changes_fleet = any(each.what in records.FLEET_CHANGES for each in changes)
-    if changes_fleet and (count := _count_waits_ahead(state, option)):
+    if _changes_fleet(changes) and (count := _count_waits_ahead(state, option, room)):
         found.append(Change(AHEAD, WAITS, "", count, number))
     return replace(analysis, changes=(*changes, *found))
 
@@ -73,15 +83,25 @@ def name_rivals(request_ids: Sequence[int], count: int) -> str:
     return f" (ID {', '.join(map(str, named))}{rest})" if named else ""
 
 
-def _find_rivals(contest: Contest) -> tuple[Column, Column]:
+def _changes_fleet(changes: Sequence[Change]) -> bool:
+    return any(each.what in records.FLEET_CHANGES for each in changes)
+
+
+def _find_rivals(contest: Contest, room: Room | None) -> tuple[Column, Column]:
     """Return the sorted IDs of the rivals ahead of the request, and of those behind it."""
     state = contest.state
     own_id = contest.queued.request_id
-    buckets = _shares_quota(contest) | _shares_provider(contest)
-    buckets |= _shares_node(contest, among=~buckets)
     fields = state.queue.columns.fields()
     ids = fields.request_id
-    is_rival = np.isin(fields.slot, contest.slots[buckets]) & (ids != own_id)
+    by_quota = _shares_quota(contest)
+    by_supplier = _shares_supplier(contest, room, among=~by_quota)
+    is_rival = np.isin(fields.slot, contest.slots[by_quota]) & (ids != own_id)
+    # Planning starts is slow on a large fleet, so do it only if it can add a rival.
+    if by_supplier.any() and (
+        _changes_fleet(contest.changes)
+        or depends_on_plans(state, contest.queued, contest.demand, contest.changes, ids[is_rival])
+    ):
+        is_rival |= np.isin(fields.slot, contest.slots[by_supplier]) & (ids != own_id)
     is_resubmitted = any(each.what in records.REQUEST_CHANGES for each in contest.changes)
     if is_resubmitted or own_id not in state.queue.requests:
         # Any of them can start before it is submitted.
@@ -110,6 +130,31 @@ def _shares_quota(contest: Contest) -> BucketMask:
                     head = contest.head(position)
                     shares[position] = agent.owns(state, head.agent_id, head.agent_type)
             found |= shares
+    return found
+
+
+def _shares_supplier(contest: Contest, room: Room | None, among: BucketMask) -> BucketMask:
+    """Select the buckets that may take a provider or a node of the request."""
+    found = _shares_provider(contest)
+    if room is None or _release_starts_others(contest, room, among=~found):
+        found |= _shares_node(contest, among & ~found)
+    return _without_quota_waiters(contest, found & among & (contest.waiting > 0))
+
+
+def _release_starts_others(contest: Contest, room: Room, among: BucketMask) -> bool:
+    """Return whether the release may start other work on the request's nodes, which can move any plan."""
+    state = contest.state
+    needs = state.queue.buckets.needs(contest.slots, [state.kinds.column(each) for each in room])
+    starting = _shares_node(contest, among & (needs <= list(room.values())).all(axis=1))
+    return bool(_without_quota_waiters(contest, starting).any())
+
+
+def _without_quota_waiters(contest: Contest, among: BucketMask) -> BucketMask:
+    """Leave out the buckets that a quota keeps from using the change."""
+    found = among.copy()
+    waiters = QuotaWaiters(contest.state, contest.changes)
+    for position in work.counted(np.flatnonzero(among)[:COMPARED_MAX].tolist(), 20):
+        found[position] = not waiters.stays_blocked(contest.slots.item(position))
     return found
 
 
@@ -173,15 +218,20 @@ def _opens_unknown_nodes(state: State, change: Change) -> bool:
     return is_new_node or change.what == records.ATTRIBUTE
 
 
-def _count_waits_ahead(state: State, queued: Queued) -> int:
+def _count_waits_ahead(state: State, queued: Queued, room: Room | None) -> int:
     """Count the waiting migrations and reservations that go first, and need nodes or a kind as it does."""
+    own = dict(queued.demand)
+    needs_node = any(state.kinds.scope(kind) == NODE for kind in own)
 
-    def supplies(demand: Sequence[tuple[str, int]]) -> list[int | str]:
-        return [NODE if state.kinds.scope(kind) == NODE else kind for kind, _ in demand]
+    def competes(amounts: dict[str, int]) -> bool:
+        fits = all(amounts.get(kind, 0) <= free for kind, free in (room or {}).items())
+        return any(
+            needs_node and fits if state.kinds.scope(kind) == NODE else kind in own
+            for kind in amounts
+        )
 
-    own = supplies(queued.demand)
     return sum(
-        any(each in own for each in supplies(wait.demand))
+        competes(dict(wait.demand))
         for wait in work.counted(state.waits.by_id.values(), 2)
         if not outranks_wait(state, queued, wait.priority)
     )

@@ -71,22 +71,38 @@ def test_requests_for_other_nodes_kinds_and_quotas_are_no_rivals():
     assert remedy(harness, queue(harness, "q", disk=1024)) == ["raise the quota q by 1 GB of disk"]
 
 
-def test_queue_for_cores_is_named_only_if_the_request_needs_a_node_too():
-    harness = Harness(node("n", cpu=8000), provider("p", db_connections=1000))
-    holder = harness.submit(allocate(db_connections=1000)).subject
-    harness.submit(allocate("b", cpu=6000))
-    large = queue(harness, "b", cpu=6000)
-    release = "release 1 connection on p"
+def test_request_that_lacks_only_a_provider_has_no_rival_for_nodes():
+    harness = Harness(node("n", ("T4",), cpu=8000), provider("p", db_connections=2000))
+    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000, gpu=1000))
+    queue(harness, cpu=8000)
+    queue(harness, cpu=2000, gpu=1000)
     request = allocate(db_connections=1000)
     changes = for_request(harness.state, request, Origin().principal, 0).changes
-    assert [each.message for each in changes] == [release]
+    assert [each.message for each in changes] == ["release 1 connection on p"]
     own = queue(harness, cpu=1000, db_connections=1000)
-    assert remedy(harness, own) == [
-        release,
-        f"1 request behind it may need the same nodes, providers or quota (ID {large})",
-    ]
-    harness.release(holder)
+    assert remedy(harness, own) == ["release 1 connection on p"]
+    harness.release(1)
     assert own not in harness.state.queue.requests
+
+
+def test_request_that_lacks_only_its_quota_has_no_rival_for_nodes():
+    harness = Harness(node("n", cpu=8000), quota("q", cpu=1000))
+    harness.submit(allocate("q", cpu=1000), allocate(cpu=4000))
+    queue(harness, cpu=8000)
+    own = queue(harness, "q", cpu=1000)
+    assert remedy(harness, own) == ["raise the quota q by 1 core"]
+    harness.submit(quota("q", cpu=2000))
+    assert own not in harness.state.queue.requests
+
+
+def test_request_that_waits_for_its_quota_brings_no_rival_for_nodes_back():
+    harness = Harness(node("n", cpu=8000), provider("p", db_connections=2000), quota("q", cpu=1000))
+    harness.submit(allocate(cpu=1000, db_connections=2000), allocate(cpu=4000))
+    harness.submit(allocate("q", cpu=1000))
+    queue(harness, cpu=8000)
+    queue(harness, "q", cpu=1000)
+    own = queue(harness, cpu=1000, db_connections=1000)
+    assert remedy(harness, own) == ["release 1 connection on p"]
 
 
 @pytest.mark.parametrize(
@@ -111,17 +127,18 @@ def test_request_that_the_release_would_start_is_a_rival_for_the_node(rival):
         pytest.param({}, {}, id="number of allocations"),
     ],
 )
-def test_request_that_the_release_starts_on_an_idle_node_is_a_rival(held, rival):
+@pytest.mark.parametrize(("cores", "is_rival"), [(8000, True), (9000, False)])
+def test_request_that_the_release_starts_on_an_idle_node_is_a_rival(held, rival, cores, is_rival):
     harness = Harness(node("n", cpu=9000), allocate(cpu=1000), provider("l", api_quota=1000))
     harness.submit(
         provider("p", db_connections=1000), quota_with("q", allocations_max=1 + len(held))
     )
     holder = harness.submit(allocate("q", db_connections=1000, **held)).subject
-    rival_id = queue(harness, "q", cpu=8000, **rival)
+    rival_id = queue(harness, "q", cpu=cores, **rival)
     own = queue(harness, "other", cpu=4000, db_connections=1000)
-    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})")
+    assert remedy(harness, own)[-1].endswith(f"(ID {rival_id})") == is_rival
     harness.release(holder)
-    assert own in harness.state.queue.requests
+    assert (own in harness.state.queue.requests) == is_rival
 
 
 def test_waiting_migration_that_would_fill_the_freed_node_is_a_rival():
@@ -140,7 +157,8 @@ def test_waiting_migration_is_a_rival_only_for_what_it_needs():
     harness.submit(node("n", cpu=4000), provider("p", db_connections=1000))
     harness.submit(allocate(db_connections=1000), allocate(cpu=2000))
     harness.submit(commands.Drain("old", harness.state.now_ms + HOUR, moves=True))
-    assert remedy(harness, queue(harness, db_connections=1000)) == ["release 1 connection on p"]
+    own = queue(harness, cpu=1000, db_connections=1000)
+    assert remedy(harness, own) == ["release 1 connection on p"]
     assert (
         remedy(harness, queue(harness, cpu=4000))[-1]
         == "waiting migrations and reservations are ahead of it (1)"
