@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.end_reasons import describe_end
@@ -24,7 +25,7 @@ from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.leases.requests import ARGUMENTS, UnknownField
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1.allocator_pb2 import AllocateResponse
+    from raftalloc.api.v1.allocator_pb2 import AllocateRequest, AllocateResponse
     from raftalloc.api.v1.types_pb2 import Allocation
 
 KEY_HEADER: Final = "Idempotency-Key"
@@ -62,11 +63,14 @@ def ended_error(ended: Allocation, *, has_key: bool) -> ProxyError:
     return error
 
 
-def refusal_error(response: AllocateResponse, *, has_key: bool) -> Rejected:
+def refusal_error(request: AllocateRequest, response: AllocateResponse) -> Rejected:
     """Build the error of a refused request. A key keeps its refusal, so no retry with it can succeed."""
     refusal = with_holders(Refusal.of(response.rejected), response.rejected.holders)
+    is_host_only = response.pinned_to_host and not request.constraints
+    if is_host_only and (refusal.code, refusal.field) == ("UNSATISFIABLE", "constraints"):
+        refusal = replace(refusal, field="host", remedy="use a host that can serve the request")
     remedies = [refusal.remedy]
-    is_stored = has_key and not refusal.field.startswith("idempotency")
+    is_stored = request.idempotency.key and not refusal.field.startswith("idempotency")
     if is_stored and (response.replayed or refusal.code in _STATUS_BY_CODE):
         remedies.append(f"then use a new {KEY_HEADER}, because this one repeats the refusal")
     error_type = StoredRefusal if response.replayed else Rejected

@@ -23,7 +23,7 @@ async def acquire(
     """Return the grant, or the pending request and its cause. Only that of an old key has ended."""
     response = await client.allocator.allocate(request)
     if response.HasField("rejected"):
-        raise refusal_error(response, has_key=bool(request.idempotency.key))
+        raise refusal_error(request, response)
     granted = response.granted.allocations
     if granted and not response.replayed:
         return granted[0], response.queued.why

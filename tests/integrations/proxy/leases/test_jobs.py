@@ -44,6 +44,17 @@ def test_host_confines_only_node_resources(tenant, manager):
     assert tenant.acquire(host="laptop").status == 201
 
 
+def test_a_host_that_lacks_the_kind_is_named_as_the_cause(tenant, manager):
+    manager.register_node("small", {"cpu": 1}, attributes={"hostname": "small"})
+    manager.register_node("large", {"disk": 8}, attributes={"hostname": "large"})
+    error = tenant.acquire(resources={"disk": 1}, host="small")["error"]
+    assert (error["code"], error["field"]) == ("UNSATISFIABLE", "host")
+    assert error["remedy"] == "use a host that can serve the request"
+    assert tenant.acquire(resources={"disk": 1}, host="large").status == 201
+    error = tenant.acquire(resources={"disk": 1}, host="large", constraints=["zone=eu"])["error"]
+    assert error["field"] == "constraints"
+
+
 def test_a_wait_names_its_holder(tenant):
     holder = tenant.acquire(agent="deploy-17")
     waiters = [tenant.acquire(wait="10m", key="k"), tenant.acquire(wait="10m")]
