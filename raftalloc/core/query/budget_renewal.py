@@ -49,7 +49,7 @@ def with_budget_details(
     if rejection.field.endswith("workflow_id") and not getattr(spender, "workflow_id", ""):
         row = state.allocations.row(getattr(spender, "allocation_id", 0))
         # A running allocation cannot be given a workflow, but each of its calls can.
-        is_call = rejection.field != "workflow_id"
+        is_call = rejection.field == "caller.workflow_id"
         if row < 0 or (is_call and not spending.allocation_workflow(state, row)):
             rejection = replace(rejection, lacks_workflow=True)
     return _with_renewal(state, spender, principal, rejection)

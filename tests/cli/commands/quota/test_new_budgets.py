@@ -81,3 +81,12 @@ def test_refused_migration_names_the_budget(cli, fleet):
     assert "BUDGET_EXCEEDED" in cli(f'what-if "migrate {allocation_id(cli)}"').stdout
     cli("quota set t --budget cost=271/7d")
     cli(f"migrate {allocation_id(cli)}")
+
+
+def test_refused_migration_of_a_job_without_a_workflow_names_the_workflow_budget(cli, fleet):
+    cli("quota set t --workflow-budget cost=30")
+    cli("submit gpu=1 -a t_1 --duration 2h")
+    cli(f"renew {allocation_id(cli)} --extend 20h")
+    refusal = " ".join(cli(f"migrate {allocation_id(cli)}", exit_code=1).stderr.split())
+    assert "to move to a dearer node" in refusal
+    assert "--workflow-budget" in refusal
