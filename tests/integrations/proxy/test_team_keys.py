@@ -1,5 +1,7 @@
 """A team's key in daily use: limits by model, its balance, corrections, expiry and outages."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from raftalloc import SyncResourceManager
@@ -64,6 +66,30 @@ def test_a_key_holder_reads_its_balance(team, provider):
     ]
     assert shown["token_expires_at"]
     assert "error" in balance(team, authorization="Bearer " + "x" * 40)
+
+
+def test_the_balance_shows_what_allocations_have_committed(team, manager):
+    manager.register_node(f"{team.name}-box", {"cpu": 8})
+    team.set_quota(budgets={"cpu": "10h/30d"})
+    request = {"agent_type": team.name, "local": False}
+    with manager.acquire({"cpu": 2}, duration="3h", **request):
+        (shown,) = balance(team)["budgets"]
+        assert shown["spent"] + shown["committed"] == pytest.approx(6, abs=0.01)
+        assert shown["held"] == shown["committed"] > 5
+        assert shown["available"] == pytest.approx(4, abs=0.01)
+        assert (shown["delegated"], shown["incomplete"], shown["runs_out_at"]) == (0, False, None)
+    with manager.acquire({"cpu": 2}, **request):
+        assert balance(team)["budgets"][0]["runs_out_at"]
+
+
+@pytest.mark.parametrize(("excess", "is_granted"), [(0, True), (1, False)])
+def test_the_available_tokens_are_the_most_that_a_call_gets(team, manager, excess, is_granted):
+    team.set_quota(budgets=TOKENS)
+    manager.adjust_spending(team.name, "tokens", 1000, reason="a batch job")
+    assert balance(team)["budgets"][0]["available"] == 9000
+    limiter = manager.rate_limiter(team.name, agent_type=team.name)
+    with nullcontext() if is_granted else pytest.raises(Rejected, match="budget"):
+        limiter.acquire(input_tokens=9000 + excess).settle(input_tokens=0)
 
 
 def test_the_balance_includes_the_budgets_of_a_parent(team, manager, provider):
