@@ -110,13 +110,22 @@ class FilteredBody:
         self._chunks = response.iter_bytes()
         self._filter: UsageFilter | None = usage_filter
         self._resend = resend
+        self._failure: Exception | None = None
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> bytes:
+        if self._failure:
+            raise self._failure
         while self._filter:
-            chunk = next(self._chunks, b"")
+            try:
+                chunk = next(self._chunks, b"")
+            except Exception as error:
+                if not (waiting := self._filter.release()):
+                    raise
+                self._failure = error
+                return waiting
             if kept := self._filter.feed(chunk, is_last=not chunk):
                 return kept
             if self._filter.is_rejected:
@@ -147,13 +156,22 @@ class AsyncFilteredBody:
         self._chunks = response.aiter_bytes()
         self._filter: UsageFilter | None = usage_filter
         self._resend = resend
+        self._failure: Exception | None = None
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
+        if self._failure:
+            raise self._failure
         while self._filter:
-            chunk = await anext(self._chunks, b"")
+            try:
+                chunk = await anext(self._chunks, b"")
+            except Exception as error:
+                if not (waiting := self._filter.release()):
+                    raise
+                self._failure = error
+                return waiting
             if kept := self._filter.feed(chunk, is_last=not chunk):
                 return kept
             if self._filter.is_rejected:

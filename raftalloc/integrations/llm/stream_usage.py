@@ -133,7 +133,7 @@ class UsageFilter:
         self._partial = b""
         if lines and not (is_last or lines[-1].endswith(b"\n") or len(lines[-1]) > _LINE_BYTES_MAX):
             self._partial = lines.pop()
-        passed = b"".join(map(self._filter, lines)) + (self._release() if is_last else b"")
+        passed = b"".join(map(self._filter, lines)) + (self.release() if is_last else b"")
         return b"" if self.is_rejected else passed
 
     def _filter(self, line: bytes) -> bytes:
@@ -145,12 +145,12 @@ class UsageFilter:
         self._follows_usage = False
         if not line.startswith(b"data:"):
             names_first_event = line.startswith(b"event:") and not self.has_started
-            return self._release() + (self._wait(line) if names_first_event else line)
+            return self.release() + (self._wait(line) if names_first_event else line)
         if not self.has_started:
             self._start(line)
         if _USAGE.search(line):
             return self._filter_usage(line)
-        return self._release() + (self._wait(line) if _FINISH.search(line) else line)
+        return self.release() + (self._wait(line) if _FINISH.search(line) else line)
 
     def _start(self, line: bytes) -> None:
         self.has_started = True
@@ -162,7 +162,7 @@ class UsageFilter:
 
     def _filter_usage(self, line: bytes) -> bytes:
         event = parse_object(line[5:])
-        earlier = self._release()
+        earlier = self.release()
         if "usage" not in event or any(map(event.get, ("choices", "error", *_SOURCES))):
             return earlier + line
         further = {
@@ -181,9 +181,10 @@ class UsageFilter:
 
     def _wait(self, line: bytes) -> bytes:
         self._waiting += line
-        return self._release() if len(self._waiting) > _LINE_BYTES_MAX else b""
+        return self.release() if len(self._waiting) > _LINE_BYTES_MAX else b""
 
-    def _release(self) -> bytes:
+    def release(self) -> bytes:
+        """Return the lines that wait. The caller must get them even if the connection fails."""
         waiting, self._waiting = self._waiting, b""
         return waiting
 

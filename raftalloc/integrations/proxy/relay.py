@@ -83,6 +83,7 @@ class Relay:
         self._secret = SecretFilter(route.upstream.key)
         self._response: aiohttp.ClientResponse
         self._has_response = self._has_ended = False
+        self._failure: ProxyError | None = None
         self._ahead = b""
 
     @property
@@ -189,11 +190,17 @@ class Relay:
 
     async def _read(self) -> bytes:
         """Meter the next chunk, and return the bytes that are ready for the caller."""
+        if self._failure:
+            await asyncio.sleep(0)  # The last write must leave before the connection is broken.
+            raise self._failure
         content = self._response.content
         try:
             chunk = await content.readany()
         except NETWORK_ERRORS.failures as error:
-            raise self._fail(error) from None
+            self._failure = self._fail(error)
+            if not (self._usage and (waiting := self._usage.release())):
+                raise self._failure from None
+            return self._secret.feed(waiting, is_last=False)
         self._has_ended = is_last = content.at_eof()
         if chunk:
             self._exchange.on_chunk(chunk)

@@ -153,6 +153,29 @@ def test_stream_starts_before_its_first_event(caller, provider):
     assert caller.run(start_then_read, timeout=10) == 2
 
 
+def test_finishing_event_arrives_before_a_broken_connection(caller, sdk, provider):
+    def chunks():
+        yield b"".join(stream_reply([TEXT, FINISH]).chunks)
+        provider.resume.wait()
+        raise ConnectionResetError
+
+    async def read_until_broken(client):
+        stream = await generate(client, stream=True)
+
+        async def read():
+            return await resolve(anext(stream) if hasattr(stream, "__anext__") else next(stream))
+
+        await read()
+        provider.resume.set()
+        last = await read()
+        with pytest.raises(sdk.APIConnectionError):
+            await read()
+        return last.choices[0].finish_reason
+
+    provider.script = lambda: Reply(200, chunks(), {"content-type": "text/event-stream"})
+    assert caller.run(read_until_broken, timeout=10) == "stop"
+
+
 def test_citations_on_the_usage_event_are_kept(caller, team, provider):
     cited = USAGE | {"citations": ["https://example.com"]}
     provider.script = lambda: stream_reply([TEXT, FINISH, cited, "[DONE]"])
