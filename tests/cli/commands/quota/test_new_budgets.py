@@ -91,3 +91,12 @@ def test_earlier_spending_is_not_recorded_as_the_operators_adjustment(cli, repli
     rows = csv.DictReader(cli("audit log --kind budget --csv").stdout.splitlines())
     actors = {row["principal"] for row in rows if row["event"] == "SpendingAdjusted"}
     assert actors == {"system:cluster"}
+
+
+def test_refused_migration_of_a_job_without_a_workflow_names_the_workflow_budget(cli, fleet):
+    cli("quota set t --workflow-budget cost=30")
+    cli("submit gpu=1 -a t_1 --duration 2h")
+    cli(f"renew {allocation_id(cli)} --extend 20h")
+    refusal = " ".join(cli(f"migrate {allocation_id(cli)}", exit_code=1).stderr.split())
+    assert "to move to a dearer node" in refusal
+    assert "--workflow-budget" in refusal
