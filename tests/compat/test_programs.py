@@ -44,7 +44,7 @@ ALLOCATORS = {
     "endpoints": "cluster",
     "cluster file": "cluster",
     "settings of the cluster": "cluster",
-    "other settings": "embedded",
+    "other settings": "ConfigError",
     "data_dir": "embedded",
     "environment": "cluster",
     "started here": "cluster",
@@ -53,7 +53,7 @@ ALLOCATORS = {
     "saved connection": "cluster",
     "no cluster": "embedded",
     "blank embedded data": "cluster",
-    "used embedded data": "embedded",
+    "used embedded data": "ConfigError",
     "work from elsewhere": "ran",
 }
 
