@@ -15,6 +15,8 @@ WANTED = {
         "Rejected",
         "an abandoned iterator gives way",
     ),
+    "other settings": ("embedded", "a manager refuses an embedded replica beside a cluster"),
+    "used embedded data": ("embedded", "a manager refuses an embedded replica beside a cluster"),
     "acquire.acquire_reentered": ([1, 0], "a handle cannot be entered twice"),
     "acquire.acquire_shared_with_thread": ([1, 0], "a handle cannot be entered twice"),
     "acquire.array_outlasts_one_member": (
