@@ -180,8 +180,8 @@ class AsyncFilteredBody:
                 self._response = response = await self._resend()
                 self._chunks = response.aiter_bytes()
                 if not response.is_success:
-                    error = b"".join([each async for each in self._chunks])
-                    return as_error_event(response.status_code, error)
+                    body = b"".join([each async for each in self._chunks])
+                    return as_error_event(response.status_code, body)
             elif not chunk:
                 break
         return await anext(self._chunks)
