@@ -33,6 +33,7 @@ install_servers() { :; }
 install_actionlint() { :; }
 chown() { :; }
 install_python() {
+    [ ! -e "$PYTHON" ] || return 0  # An earlier install may be running it.
     mkdir -p "${PYTHON%/*}"
     printf '#!/bin/sh\\necho Python %s.0' "${INSTALLED_VERSION:-$python_version}" >"$PYTHON"
     chmod +x "$PYTHON"
