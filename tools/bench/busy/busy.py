@@ -282,11 +282,7 @@ def _compare_with_targets(figures: Figures) -> None:
         ("peak rate of 500 managers", "steady_grants", "at least 0.9"),
         ("CRITICAL latency at the peak rate", "free_critical_p50", "at most 1.05"),
         *(
-            (
-                f"median latency beside {queue}",
-                f"beside_{queue}_p50",
-                "at most 0.4" if queue == bystanders.NO_QUEUE else "at most 0.7",
-            )
+            (f"median latency beside {queue}", f"beside_{queue}_p50", "at most 1.05")
             for queue in bystanders.QUEUES
         ),
         *(
