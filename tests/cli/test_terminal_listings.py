@@ -1,7 +1,7 @@
 """Listings of a real replica fit pseudo-terminals of 80 and 120 columns."""
 
 import re
-import shlex
+import time
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,7 @@ TUTORIAL = (
 )
 LONG_POD = "policy_analyzer-summarize-regulations-eu-west-7d9f8b6c5-x2k4p"
 COMPLIANCE = (
-    f"apply --all --yes -f {shlex.quote(str(FLEET))}",
+    "apply --all --yes -f fleet.yaml",
     "submit db_connections.postgresql=10 cpu=2 memory=4 --agent data_processor_01 --workflow load",
     "submit db_connections.postgresql=10 --agent compliance_auditor_01 --duration 2h",
     f"submit cpu=4 memory=8 api_quota.openai=2 --agent {LONG_POD} --duration 1h",
@@ -52,6 +52,15 @@ NUMBER = re.compile(r"[\d.]*\d")
 TERMINAL_HEADERS = {"ID", "ENDS", "NOTES", "COMMITTED"}
 NAME_OR_PAIR = re.compile(r"[^\s(),;:]*[_=][^\s(),;:]*")
 HEADER = re.compile(r"\b[A-Z][A-Z_/]*\b")
+
+
+@pytest.fixture(autouse=True)
+def fleet_file(tmp_path, monkeypatch):
+    """Copy the example with its nightly reservation half a day away, where it blocks no request."""
+    hour = (time.gmtime().tm_hour + 12) % 24
+    text = FLEET.read_text("utf-8").replace("cron: 0 2 ", f"cron: 0 {hour} ")
+    (tmp_path / "fleet.yaml").write_text(text, "utf-8")
+    monkeypatch.chdir(tmp_path)
 
 
 def set_up(terminal, lines):
