@@ -11,7 +11,7 @@ from raftalloc.api.v1 import allocator_pb2
 from tests.web.locators import cells, fact, panel
 from tests.web.support import open_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 ZONE = "America/Los_Angeles"
 

@@ -14,7 +14,7 @@ from raftalloc.api.v1 import access_pb2, fleet_pb2
 from tests.web.locators import cells, fact
 from tests.web.support import open_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 ZONE = "America/Los_Angeles"
 HOUR_MS = 3_600_000

@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.web.support import open_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 
 async def configure(manager):

@@ -11,7 +11,7 @@ from tests.web.locators import figure
 from tests.web.support import open_site
 from tools.support.browser import SETTLED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,6 @@ def test_queries_that_hang_leave_a_connection_for_the_health_check(page):
         assert len(held) <= 5
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("path", "name", "subject"),
     [("", "replicas", "replica health"), ("queue", "shortages", "shortages"), ("tokens", "tokens", "API use")],

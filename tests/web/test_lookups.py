@@ -13,7 +13,7 @@ from tests.web.locators import cells, panel
 from tests.web.support import call_llm, open_site
 from tools.support.browser import SETTLED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 ZONE = {"timezone_id": "America/Los_Angeles"}
 HOUR_MS = 3_600_000

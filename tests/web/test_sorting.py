@@ -8,7 +8,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, analytics_pb2, ledger_pb2
 from tests.web.support import call_llm, open_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 SIZES = (9, 93, 1_500, 40_000)
 """As seconds, amounts or thousands of tokens, these have another order as text or by their first number."""

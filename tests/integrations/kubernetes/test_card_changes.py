@@ -9,7 +9,7 @@ from tools.support.kubernetes import devices
 from tools.support.kubernetes.devices import gpu, request
 from tools.support.kubernetes.plane import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 
 def waiting(site):

@@ -15,7 +15,7 @@ from tests.integrations.kubernetes.jobs import (
 from tests.integrations.kubernetes.site import cli
 from tools.support.kubernetes.plane import container, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 POLICIES = "apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies"
 POLICY_BINDINGS = "apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings"

@@ -26,7 +26,7 @@ from tools.support.kubernetes.deployment import deployment
 from tools.support.kubernetes.plane import eventually
 from tools.support.releases import LATEST_RELEASE
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 COMPLETIONS = {
     "sweep": 4,

@@ -25,7 +25,7 @@ from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import container, eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.heavy]
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/kubernetes.md"
 URGENT = {"priorityClassName": "test-critical"}
@@ -262,7 +262,6 @@ def test_a_group_whose_replacement_fits_nowhere_is_requeued(site):
     assert site.is_deleting(survivor)
 
 
-@pytest.mark.heavy
 def test_jobs_stay_within_a_short_quota_through_controller_kills(site):
     site.add_node()
     cli(site.system, f"quota set {site.namespace} cpu=3")
