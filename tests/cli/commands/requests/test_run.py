@@ -343,7 +343,8 @@ class TestProcess:
         assert process.wait() == 0
 
     def test_job_that_its_caller_stops_keeps_its_code(self, start):
-        script = "trap 'sleep 4; exit 3' TERM; echo; sleep 600 & wait"
+        # The child reports, because one that misses the signal would have the whole notice.
+        script = "trap 'sleep 4; exit 3' TERM; sh -c 'echo; exec sleep 600' & wait"
         process = start("cpu=1 --duration 1h --notice 3597s", script)
         process.stdout.readline()
         process.terminate()
