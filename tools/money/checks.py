@@ -96,7 +96,7 @@ class Checks:
         for team in sorted(teams.keys() | rows.keys()):
             _compare(f"cost of team {team}", rows.get(team, 0), teams[team], NANO)
         _compare("total cost", report.total, teams.total(), NANO)
-        if report.unpriced:
+        if report.unpriced and not self._ledger.may_lack_token_prices():
             raise Mismatch(f"the cost report leaves out {report.unpriced}")
         if under := [cost for path, cost in costs.items() if quota in path and cost]:
             request.quota = quota

@@ -188,6 +188,12 @@ class Ledger:
 
     # Prices
 
+    def may_lack_token_prices(self) -> bool:
+        """Return whether output began without a price, while input was free at some time."""
+        has_output = ("output_tokens", "") in self.price_list(0, len(self.prices))
+        amounts = (each.amount for each in self.prices if each.name == "input_tokens")
+        return not (has_output or all(amounts))
+
     def price_list(self, at_ms: int, known: int) -> dict[tuple[str, str], Fraction]:
         """Return the prices in effect at a time. Of two with one date, the later one counts."""
         dated = sorted(self.prices[:known], key=lambda each: each.effective_ms)

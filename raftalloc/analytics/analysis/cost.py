@@ -40,6 +40,7 @@ from raftalloc.core.model.accounting.billing import (
     COST_NANOS,
     COSTED,
     INPUT,
+    OUTPUT,
     TOKEN_DIMENSIONS,
     UNMETERED,
     UNMETERED_REQUESTS,
@@ -112,7 +113,8 @@ class Pricing:
         has_own_cost = bool(
             bill.counts[COST_NANOS] if model == OTHERS else table.source(provider, model)
         )
-        has_token_price = any(name in listed for name in TOKEN_DIMENSIONS)
+        # A price of 0 says nothing about the other tokens, unless input and output are both free.
+        has_token_price = any(map(listed.get, TOKEN_DIMENSIONS)) or listed.keys() >= {INPUT, OUTPUT}
         has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
         stand_ins = _count_stand_in_tokens(bill)
         unknown_calls = stand_ins.total()

@@ -164,3 +164,19 @@ def test_imported_request_price_is_not_the_whole_cost(source, unpriced):
     prices = replace(log.state.prices, token_prices=rates)
     found = log.analyze(cost_report, CostRequest(by="model", from_ms=EPOCH_MS), prices)
     assert [each.detail for each in found.unpriced] == unpriced
+
+
+@pytest.mark.parametrize(
+    ("prices", "unpriced"),
+    [
+        ({"input_tokens": 0}, ["cache_read_tokens", "output_tokens"]),
+        ({"cache_read_tokens": 0, "requests": 5}, ["input_tokens", "output_tokens"]),
+        ({"input_tokens": 0, "output_tokens": 0}, []),
+    ],
+)
+def test_a_price_of_zero_does_not_make_the_other_tokens_free(prices, unpriced):
+    log = RecordedLog(LIMIT, set_prices({}, {NAME: prices}))
+    log.at(1, *call("m", input_tokens=M, output_tokens=M, cache_read_tokens=M))
+    found = report(log)
+    assert [each.detail for each in found.unpriced] == unpriced
+    assert found.groups[0].incomplete == bool(unpriced)
