@@ -72,7 +72,9 @@ CATALOG: Final[dict[str, Treatment]] = {
     **_group("access", "", replaces="DefaultRoleSet"),
     **_group("quota", "name", replaces="QuotaSet", deletes="QuotaDeleted"),
     **_group("quota", "quota", implies="QuotaAdjusted AdjustmentEnded"),
-    **_group("budget", "quota", notes="BudgetReached SpendingAdjusted"),
+    **_group("budget", "quota", notes="BudgetReached"),
+    # It is routine if it only says that a new budget had no earlier spending.
+    "SpendingAdjusted": Treatment("budget", ("quota",), NOTES, (ROUTINE,)),
     **_group("budget", "delegation_id", creates="BudgetDelegated", implies="DelegationEnded"),
     **_group("queue", "", replaces="QueueSet", notes="PastReset"),
     **_group("price", "", replaces="PricesSet"),

@@ -21,7 +21,13 @@ from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, previ
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.cluster.audit import DENIAL, DENIED, OK, SYSTEM_PRINCIPAL, CallRecorded
 from raftalloc.core.model.commands import Origin, Terminate
-from raftalloc.core.model.events import Refused, Renewed, ReservationEnded, ReservationMade
+from raftalloc.core.model.events import (
+    Refused,
+    Renewed,
+    ReservationEnded,
+    ReservationMade,
+    SpendingAdjusted,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -290,6 +296,8 @@ def _classify(event: Event, *, has_previous: bool) -> tuple[str, str]:
         return event.category, event.outcome
     if has_previous and isinstance(event, Renewed):
         return catalog.ALLOCATION, OK
+    if isinstance(event, SpendingAdjusted) and event.period and not event.amount:
+        return catalog.ROUTINE, OK
     return TREATMENTS[type(event)].kind, OK
 
 

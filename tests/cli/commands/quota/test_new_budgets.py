@@ -100,3 +100,10 @@ def test_refused_migration_of_a_job_without_a_workflow_names_the_workflow_budget
     refusal = " ".join(cli(f"migrate {allocation_id(cli)}", exit_code=1).stderr.split())
     assert "to move to a dearer node" in refusal
     assert "--workflow-budget" in refusal
+
+
+def test_budget_without_earlier_spending_leaves_no_adjustment_in_the_audit_log(cli, fleet):
+    cli("submit cpu=1 -a other_1")
+    cli("quota set lab --budget cpu=10h/9d")
+    assert "SpendingAdjusted" not in cli("audit log --csv").stdout
+    assert "SpendingAdjusted" in cli("audit log --kind routine --csv").stdout
