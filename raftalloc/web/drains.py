@@ -67,6 +67,9 @@ async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
             remedy="read the new preview, and confirm again",
         )
     response = await client.fleet.drain(request)
+    if preview["deadline"] == {"delay_ms": 0}:
+        # The response may still count them, but they have no time to move.
+        response.moving_count = response.staying_count = 0
     return {
         **to_json(response),
         **preview,

@@ -109,3 +109,13 @@ def test_window_that_was_booked_after_the_preview_is_not_replaced():
     with pytest.raises(Rejected, match="changed since the preview"):
         dialog.confirm()
     dialog.client.fleet.drain.assert_not_called()
+
+
+@pytest.mark.parametrize(("deadline", "counts"), [("now", [0, 0, 3]), ("30m", [2, 1, 0])])
+def test_allocations_without_time_to_move_count_as_ended(deadline, counts):
+    dialog = Dialog(deadline=deadline)
+    dialog.node.allocations_count = 3
+    response = fleet_pb2.NodeChangeResponse(moving_count=2, staying_count=1)
+    dialog.client.fleet.drain.return_value = response
+    result = dialog._run("drain", previewed=dialog.preview)
+    assert [int(result[f"{each}_count"]) for each in ("moving", "staying", "ended")] == counts
