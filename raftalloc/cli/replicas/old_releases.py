@@ -17,8 +17,9 @@ def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError
     from raftalloc.core.model.rules import PREVIOUS_RULES  # Slow to import.
 
     old = sorted(
-        f"{status.replica_id} runs {status.version}"
+        f"{status.replica_id} runs {status.version} with rules version {status.rules_supported}"
         for status in statuses.values()
         if not isinstance(status, RaftallocError) and status.rules_supported < PREVIOUS_RULES
     )
-    return f"{', '.join(old)}, but a rolling upgrade needs the previous release" if old else ""
+    needed = f"version {PREVIOUS_RULES}, which the previous release has unless it holds the rules"
+    return f"{', '.join(old)}, but a rolling upgrade needs {needed}" if old else ""
