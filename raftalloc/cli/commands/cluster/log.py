@@ -115,9 +115,11 @@ def dump(
 
     summary = inspect_log(find_log_directory(str(directory)), show, keyring=keys.load())
     if start and not record_filter.has_matched:
+        problem = f"no entries at or after index {start}"
+        if start < summary.first_index <= summary.last_index:
+            problem = f"index {start} is before the first entry"
         output.print_line(
-            f"no entries at or after index {start}: the log holds {summary.first_index}..{summary.last_index}",
-            error=True,
+            f"{problem}: the log holds {summary.first_index}..{summary.last_index}", error=True
         )
         raise typer.Exit(int(output.Exit.FAILURE))
 

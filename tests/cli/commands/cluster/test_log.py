@@ -112,6 +112,16 @@ def test_dump_of_one_index_includes_its_truncation(data: Path):
     assert "no entries at or after index 9: the log holds 1..3" in missing.stderr
 
 
+def test_dump_of_a_range_before_the_log_says_that_the_log_starts_later(tmp_path: Path):
+    (tmp_path / "raft").mkdir()
+    journal = open_log(tmp_path)
+    journal.add(b"\x01", 5000, 1)
+    journal.close()
+    missing = run_log("dump", str(tmp_path), "--from", "1000", "-n", "20")
+    assert missing.exit_code == 1
+    assert "index 1000 is before the first entry: the log holds 5000..5000" in missing.stderr
+
+
 def test_damaged_log_exits_with_1(data: Path):
     (path,) = (data / "raft").glob("*.wal")
     content = bytearray(path.read_bytes())
