@@ -17,9 +17,14 @@ def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError
     from raftalloc.core.model.rules import PREVIOUS_RULES  # Slow to import.
 
     old = sorted(
-        f"{status.replica_id} runs {status.version} with rules version {status.rules_supported}"
+        f"{status.replica_id} runs {status.version} with rules version {_newest_rules(status)}"
         for status in statuses.values()
-        if not isinstance(status, RaftallocError) and status.rules_supported < PREVIOUS_RULES
+        if not isinstance(status, RaftallocError) and _newest_rules(status) < PREVIOUS_RULES
     )
     needed = f"version {PREVIOUS_RULES}, which the previous release has unless it holds the rules"
     return f"{', '.join(old)}, but a rolling upgrade needs {needed}" if old else ""
+
+
+def _newest_rules(status: StatusResponse) -> int:
+    # A held replica reports less than it supports, even while it applies newer rules.
+    return max(status.rules_supported, status.rules_version)
