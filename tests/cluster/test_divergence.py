@@ -63,7 +63,8 @@ def http_get(cluster: LocalCluster, replica_id: str, path: str) -> tuple[int, st
         with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 async def wait_for_divergence(cluster: LocalCluster, client: Client, replica_id: str) -> str:
