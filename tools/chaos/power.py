@@ -56,6 +56,9 @@ class PowerDisk:
 
     def cut(self) -> None:
         """Discard unsynced writes, and fail all further I/O."""
+        if not self.mount.is_mount():
+            # The call would shut down the machine's own file system instead.
+            raise NoPowerDisk(f"{self.image} is not mounted at {self.mount}")
         descriptor = os.open(self.mount, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
