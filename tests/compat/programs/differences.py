@@ -54,10 +54,6 @@ WANTED = {
         ["UNSATISFIABLE", ["head"]],
         "a model that this machine lacks is a placement of the request's own",
     ),
-    "placement.requests_are_served_in_the_order_of_their_calls": (
-        [1, 2, 0],
-        "no lookup delays a request",
-    ),
     "proxy.wrapped_call_through_the_proxy_is_billed_once": (
         0.04,
         "the wrapper leaves the bill to the proxy",

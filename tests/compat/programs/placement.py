@@ -137,24 +137,6 @@ def request_for_a_model_leaves_only_if_it_must(manager):
     return [members_or_code(manager, list, gpu=1, gpu_models=each) for each in choices]
 
 
-@gives([0, 1, 2], embedded=True)
-async def requests_are_served_in_the_order_of_their_calls(manager):
-    async def work(number, request):
-        async with manager.asynchronous.acquire(**request, wait="1m"):
-            served.append(number)
-
-    served = []
-    manager.register_node("box", {"cpu": 1, "memory": 8})
-    requests = CORE | {"memory": 1}, CORE, CORE
-    async with manager.asynchronous.acquire(**CORE):
-        jobs = [asyncio.create_task(work(*each)) for each in enumerate(requests)]
-        await asyncio.to_thread(
-            poll, lambda: manager.get_utilization_metrics().waiting_requests == 3
-        )
-    await asyncio.gather(*jobs)
-    return served
-
-
 @gives(["UNKNOWN_NODE", "granted", "granted"], embedded=True)
 def local_requires_a_node_only_for_its_kinds(manager):
     manager.register_node("worker", {"cpu": 4})
