@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Callable
@@ -130,9 +131,15 @@ async def retry_membership_change(change: Callable[[], object]) -> None:
                 return
 
 
+async def kill_with_store(cluster: LocalCluster, replica_id: str) -> None:
+    """Kill a replica before its data is replaced. A surviving store process would write into the new directory."""
+    os.killpg(cluster.pid(replica_id), signal.SIGKILL)
+    await cluster.wait_exited(replica_id)
+
+
 async def lose_disk_and_replace(client: Client, cluster: LocalCluster, directory: Path) -> None:
     """Restart n3 with an empty disk, and check that it votes only after being replaced."""
-    await cluster.kill("n3")
+    await kill_with_store(cluster, "n3")
     (directory / "data" / "n3").rename(directory / "lost")
     cluster.start("n3")
     await wait_for_members(client, lambda members: members["n3"].stranger)

@@ -12,7 +12,13 @@ from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.raft.offline import find_log_directory, inspect_log
-from tests.cluster.support import register_fleet, run_workload, wait_for_grants, wait_for_history
+from tests.cluster.support import (
+    kill_with_store,
+    register_fleet,
+    run_workload,
+    wait_for_grants,
+    wait_for_history,
+)
 from tests.marks import campaign
 
 if TYPE_CHECKING:
@@ -53,7 +59,7 @@ async def inject_faults(cluster: LocalCluster, acks: Acknowledgements, directory
             await cluster.wait_responsive(leader)
         leader = await cluster.wait_leader()
         follower = next(name for name in cluster.replica_ids if name != leader)
-        await cluster.kill(follower)
+        await kill_with_store(cluster, follower)
         (directory / "data" / follower / "events").rename(directory / "moved away")
         cluster.start(follower)
         await cluster.wait_responsive(follower)

@@ -14,7 +14,7 @@ from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.config import load_config
 from raftalloc.storage.key_usage import key_ids
-from tests.cluster.support import run_cli, wait_for_history
+from tests.cluster.support import kill_with_store, run_cli, wait_for_history
 from tests.keys import (
     FIRST,
     MARK,
@@ -88,7 +88,7 @@ async def roll_out(cluster, client):
     assert "installed snapshot from another replica" in cluster.log("n3").read_text()
     assert files_with_plaintext(cluster.directory / "data/n2") != []
     # An unencrypted replica rebuilds its events from encrypted peers, and is encrypted last.
-    await cluster.kill("n2")
+    await kill_with_store(cluster, "n2")
     (cluster.directory / "data/n2/events").rename(cluster.directory / "lost")
     cluster.start("n2")
     await cluster.wait_responsive("n2")
