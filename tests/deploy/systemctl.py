@@ -5,13 +5,13 @@ It applies no sandbox. It runs as a script on the hosts of test_guide.py, and us
 
 import os
 import re
-import select
 import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -79,9 +79,11 @@ def start(unit, pid_file):
 
 def stop(pid_file):
     with suppress(FileNotFoundError, ProcessLookupError):
-        process = os.pidfd_open(int(pid_file.read_text()))
-        signal.pidfd_send_signal(process, signal.SIGTERM)
-        select.select([process], [], [])
+        pid = int(pid_file.read_text())
+        os.kill(pid, signal.SIGTERM)
+        # Some builds of Python lack `os.pidfd_open`.
+        while "(zombie)" not in Path(f"/proc/{pid}/status").read_text():
+            time.sleep(0.05)
     pid_file.unlink(missing_ok=True)
 
 
