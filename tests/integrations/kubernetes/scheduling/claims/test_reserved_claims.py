@@ -241,6 +241,11 @@ def share_two_claims(site, gpus, *, cards, reserved):
     return node
 
 
+def count_gpus_of_b(site):
+    own = (each for each in site.allocations() if "/b/" in each.agent_id)
+    return sum(each.resources.get("gpu", 0) for each in own if each.state == LIVE)
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize("reserved", [1, 2])
 def test_second_allocation_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(site, gpus, reserved):
@@ -251,9 +256,8 @@ def test_second_allocation_whose_draw_cannot_grow_lets_no_pod_pass_the_limit(sit
     with closing(site, node, CORDON):
         terminate(site, "second")
         site.remove("first", "second")
-        eventually(
-            lambda: (each := find_second_allocation(site)) and each.resources.get("gpu") == 2000
-        )
+        # The order in which the controller sees these ends decides which of its allocations grows.
+        eventually(lambda: count_gpus_of_b(site) == 2000)
     assert_b_fills_the_limit(site, gpus, 2)
 
 
