@@ -7,6 +7,7 @@ import math
 import os
 import signal
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -163,8 +164,13 @@ async def _start(cluster: LocalCluster, *names: str) -> None:
 
 def _is_ready(cluster: LocalCluster, name: str) -> bool:
     url = f"http://{cluster.config.replica(name).http}/readyz"
-    with suppress(OSError), urllib.request.urlopen(url, timeout=5):
-        return True
+    with suppress(OSError):
+        try:
+            urllib.request.urlopen(url, timeout=5).close()
+        except urllib.error.HTTPError as not_ready:
+            not_ready.close()
+        else:
+            return True
     return False
 
 
