@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
-from raftalloc.config.user import load_saved_connection
+from raftalloc.config.discovery import find_cluster
 from tests.cluster.one_holder.jobs import Failure, Job, McpServer, launch
 
 DIRECTORIES = ("a", "a/src", "b")
@@ -208,4 +208,4 @@ class Sequence:
             self._up()  # The first step of Getting Started.
         else:
             assert "with its endpoints" in error, "the failure names no remedy"
-            os.environ["RAFTALLOC_ENDPOINTS"] = ",".join(load_saved_connection().endpoints)
+            os.environ["RAFTALLOC_ENDPOINTS"] = ",".join(find_cluster().endpoints)
