@@ -69,7 +69,7 @@ def test_only_the_previous_release_may_be_rolled(check, monkeypatch, rules, code
     monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
     printed = check(current=3, members=3, new=3, code=code)
     assert bool(
-        re.search(r"n2 runs 0\.0\.1.*holds the rules.*stop all replicas.*maintenance=true", printed)
+        re.search(r"n2 runs 0\.0\.1.*RULES=hold.*stop all replicas.*maintenance=true", printed)
     ) == bool(code)
 
 

@@ -15,7 +15,7 @@ from tools.support import releases
 from tools.support.namespaces import Network
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(400)]
 
 REPLICAS = ("n1", "n2", "n3")
 LEASE_S = 12

@@ -21,8 +21,13 @@ def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError
         for status in statuses.values()
         if not isinstance(status, RaftallocError) and _newest_rules(status) < PREVIOUS_RULES
     )
-    needed = f"version {PREVIOUS_RULES}, which the previous release has unless it holds the rules"
-    return f"{', '.join(old)}, but a rolling upgrade needs {needed}" if old else ""
+    if not old:
+        return ""
+    return (
+        f"{', '.join(old)}, but a rolling upgrade needs version {PREVIOUS_RULES}. "
+        "Replicas of the previous release reach it once they restart without RAFTALLOC_UPGRADE_RULES=hold. "
+        "An older release needs a full stop"
+    )
 
 
 def _newest_rules(status: StatusResponse) -> int:
