@@ -10,6 +10,7 @@ import jsonschema
 import pytest
 
 from raftalloc.client.client import Client
+from raftalloc.errors import Rejected
 from raftalloc.integrations.proxy.accounts import Accounts
 from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.leases import routes
@@ -109,7 +110,15 @@ class Tenant:
 
 
 @pytest.fixture
-def new_tenant(manager, proxy_ports, caplog):
+def empty_queue(manager):
+    """End the waiters of earlier tests. Positions count all tenants, so they would shift when one lapses."""
+    for pending in manager.list_queue():
+        with contextlib.suppress(Rejected):  # It has lapsed meanwhile.
+            manager.terminate(pending.request_id, reason="its test has ended")
+
+
+@pytest.fixture
+def new_tenant(manager, proxy_ports, empty_queue, caplog):
     yield lambda **binding: Tenant(manager, proxy_ports, **binding)
     assert "a call failed" not in "".join(each.getMessage() for each in caplog.get_records("call"))
 

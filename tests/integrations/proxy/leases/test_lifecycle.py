@@ -93,6 +93,7 @@ def test_a_key_returns_the_same_request_until_it_has_ended(tenant):
     holder = tenant.acquire(key="first")
     assert tenant.acquire(key="first") == holder
     waiter = tenant.acquire(key="second", wait="10m")
+    assert waiter["position"] == 1
     assert tenant.acquire(key="second", wait="10m") == waiter
     tenant.release(holder)
     repeated = tenant.acquire(key="second", wait="10m")
