@@ -144,3 +144,10 @@ def test_one_adjustment_argument_may_hold_several_rules(cli, separator):
     shown = cli("quota show team").stdout
     assert "adjustment busy: waits>5m: weight+20%, cooldown=1h, bound.weight=4" in shown
     assert "adjustment calm: waiting<1: weight-10%" in shown
+
+
+def test_a_misspelt_option_of_an_adjustment_is_named(cli):
+    line = "quota set team --adjustment 'busy=waits>5m: weight+20%, cooldwn=1h'"
+    printed = cli(line, Exit.USAGE).output
+    assert "--adjustment busy: unknown option 'cooldwn=1h'" in printed
+    assert "cooldown=1h" in printed

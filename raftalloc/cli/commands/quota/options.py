@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PANEL: Final = "Quota settings (unchanged unless passed; `none` clears)"
-_NEXT_RULE: Final = re.compile(r"[,\s](?!(?:for|cooldown|until)=|bound\.)(?=[A-Za-z][\w./:-]*=)")
+_NEXT_RULE: Final = re.compile(r"[,\s](?=[A-Za-z][\w./:-]*=[^,=]*[<>])")
+"""A separator before `NAME=CONDITION`. Unlike an option, a condition contains a comparison."""
 
 
 class Enforcement(StrEnum):
