@@ -202,7 +202,9 @@ def test_a_reservation_is_a_name_or_an_id_in_either_form(tenant, manager):
 
 
 def test_status_shows_only_the_callers_quota(tenant, new_tenant):
-    new_tenant().acquire()
+    other = new_tenant()
+    other.acquire()
+    other.acquire(wait="1m")
     tenant.acquire(0.5)
     tenant.acquire(wait="1m")
     status = tenant.call("GET", "/-/status")
