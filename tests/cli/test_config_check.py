@@ -68,9 +68,8 @@ def test_only_the_previous_release_may_be_rolled(check, monkeypatch, rules, code
     statuses = {"n1": RaftallocError("down"), "n2": status}
     monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
     printed = check(current=3, members=3, new=3, code=code)
-    assert bool(
-        re.search(r"n2 runs 0\.0\.1.*RULES=hold.*stop all replicas.*maintenance=true", printed)
-    ) == bool(code)
+    remedies = r"0\.12\.0 package.*RULES=hold\. Otherwise, stop all replicas.*maintenance=true"
+    assert bool(re.search(rf"n2 runs 0\.0\.1.*{remedies}", printed)) == bool(code)
 
 
 def test_a_cluster_that_is_down_can_be_repaired_but_not_shrunk(check):

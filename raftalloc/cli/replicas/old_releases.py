@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError]) -> str:
     """Return why these replicas cannot be upgraded one at a time, or "" if they can."""
-    from raftalloc.core.model.rules import PREVIOUS_RULES  # Slow to import.
+    from raftalloc.core.model.rules import PREVIOUS_RELEASE, PREVIOUS_RULES  # Slow to import.
 
     old = sorted(
         f"{status.replica_id} runs {status.version} with rules version {_newest_rules(status)}"
@@ -25,8 +25,8 @@ def describe_old_releases(statuses: Mapping[str, StatusResponse | RaftallocError
         return ""
     return (
         f"{', '.join(old)}, but a rolling upgrade needs version {PREVIOUS_RULES}. "
-        "Replicas of the previous release reach it once they restart without RAFTALLOC_UPGRADE_RULES=hold. "
-        "An older release needs a full stop"
+        f"If they run {PREVIOUS_RELEASE}, first restart them with the {PREVIOUS_RELEASE} package "
+        "and without RAFTALLOC_UPGRADE_RULES=hold"
     )
 
 

@@ -84,7 +84,7 @@ def _compare(config: Config, current: Config, plan: Plan | None, timeout: float)
         return False
     statuses = connection.call(fetch_statuses)
     if problem := describe_old_releases(statuses):
-        raise ConfigError(f"{problem}; {_FULL_STOP}")
+        raise ConfigError(f"{problem}. Otherwise, {_FULL_STOP}")
     _require_members(config, (each.replica_id for each in members))
     _warn_of_unadded(config, (each.replica_id for each in members))
     for status in statuses.values():

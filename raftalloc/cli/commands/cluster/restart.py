@@ -71,7 +71,7 @@ def _check_can_roll(cluster: LocalCluster, survey: Survey) -> None:
     if problem := describe_old_releases(survey.statuses):
         directory = cluster.directory
         raise GroupError(
-            f"{problem}; run `{down_command(directory)}` and then `{up_command(directory)}`"
+            f"{problem}. Otherwise, run `{down_command(directory)}` and then `{up_command(directory)}`"
         )
     if 2 * len(survey.silent) >= size:
         raise GroupError(survey.explain_silence(cluster))
