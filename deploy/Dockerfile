@@ -1,4 +1,4 @@
-# Build from the repository root: docker build -f deploy/Dockerfile -t raftalloc:0.13.0 .
+# Build from the repository root: docker build -f deploy/Dockerfile -t raftalloc:0.14.0 .
 FROM python:3.14-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md ./

@@ -94,7 +94,7 @@ if TYPE_CHECKING:
     from raftalloc.manager.timeline import TimelineEvent
     from raftalloc.security.files import TlsFiles
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 
 _EXPORT_MODULES = {
     "Affinity": "raftalloc.client.model.placement",

@@ -11,7 +11,12 @@ from typing import Any, Final
 from raftalloc.core.model import commands
 from raftalloc.core.model import required_rules as unreleased
 from raftalloc.core.model.accounting import costs
-from raftalloc.core.model.accounting.billing import COST_NANOS, COSTED, UNMETERED_REQUESTS
+from raftalloc.core.model.accounting.billing import (
+    COST_NANOS,
+    COSTED,
+    UNMETERED_REQUESTS,
+    committed_part,
+)
 from raftalloc.core.model.cluster import access, audit, operations, recovery
 from raftalloc.core.model.commands import (
     NO_BACKFILL,
@@ -21,8 +26,9 @@ from raftalloc.core.model.commands import (
     Reserve,
     SetQueue,
 )
-from raftalloc.core.model.fleet import node_assignments, pools
+from raftalloc.core.model.fleet import cards, node_assignments, pools
 from raftalloc.core.model.fleet.offers import offered_kinds
+from raftalloc.core.model.quotas.billing_calendar import SetCalendar
 from raftalloc.core.model.quotas.periods import is_billed_kind
 from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED
 from raftalloc.core.model.resources.custom_kinds import is_cache_subtype, is_custom_kind
@@ -41,6 +47,7 @@ from raftalloc.core.model.rules import (
     RULES_10,
     RULES_12,
     RULES_13,
+    RULES_14,
 )
 from raftalloc.core.model.scheduling import reservation_templates
 from raftalloc.core.model.scheduling.constraints import needs_rules_2
@@ -73,7 +80,8 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     ),
     RULES_4: (commands.CloseSession, commands.AdjustSpending,),
     RULES_5: (commands.Prioritize,),
-    RULES_13: unreleased.ADDED_COMMANDS,
+    RULES_13: (commands.CountEarlierSpending, SetCalendar, cards.ReportCards),
+    RULES_14: unreleased.ADDED_COMMANDS,
 }  # fmt: skip
 
 RECOVERY_COMMANDS: Final = (recovery.PauseScheduling, recovery.ResumeScheduling)
@@ -139,7 +147,8 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
         Reserve: ("changed_id",),
         costs.SetPrices: ("prices.is_date_implied", "token_prices.is_date_implied"),
     },
-    RULES_13: unreleased.ADDED_FIELDS,
+    RULES_13: {commands.ApplyQuotas: ("nodes.allowance.models",), access.Unbind: ("exact", "keep_tokens")},
+    RULES_14: unreleased.ADDED_FIELDS,
 }  # fmt: skip
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 
@@ -157,7 +166,8 @@ def required_rules(command: Command) -> int:
         RULES_4 if {*_billed_dimensions(command)} & {*COSTED, COST_NANOS} else RULES_1,
         RULES_12 if UNMETERED_REQUESTS in _billed_dimensions(command) else RULES_1,
         RULES_12 if _preempts_open_ended(command) else RULES_1,
-        RULES_13 if unreleased.required_rules(command) > PREVIOUS_RULES else RULES_1,
+        RULES_13 if _commits_calls(command) else RULES_1,
+        RULES_14 if unreleased.required_rules(command) > PREVIOUS_RULES else RULES_1,
         RULES_3 if _caps_concurrency(command) else RULES_1,
         RULES_4 if any(map(is_custom_kind, offered_kinds(command))) else RULES_1,
         RULES_4 if any(map(is_model_kind, _limited_kinds(command))) else RULES_1,
@@ -250,6 +260,12 @@ def _preempts_open_ended(command: Command) -> bool:
         for quota in command.nodes
         for budget in quota.allowance.budgets + quota.allowance.workflow_budgets
     )
+
+
+def _commits_calls(command: Command) -> bool:
+    if not isinstance(command, throttle.DrawRate):
+        return False
+    return bool(committed_part(command.billing.estimated + command.billing.confirmed_estimated))
 
 
 def _billed_dimensions(command: Command) -> list[str]:

@@ -23,6 +23,7 @@ RELEASES = {
     "0.10.0": "61171db89d11eb783d796694eb127791a85a66d1",
     "0.11.0": "4b3214a83748de04d2f9a51d70e7c193dd2b2b37",
     "0.12.0": "a0105c8b5b85cc00fbf517f9595db709f4497138",
+    "0.13.0": "93833769fb5b801bc7098de0fdecc03d5e6ca5ed",
 }
 """The commit of each version. Only add to this: every later version must open the data of all of them."""
 RELEASED_TYPER = "typer==0.29.5"
@@ -42,6 +43,7 @@ RULES_VERSIONS = {
     "0.10.0": 10,
     "0.11.0": 11,
     "0.12.0": 12,
+    "0.13.0": 13,
 }
 """The newest rules version of each release."""
 

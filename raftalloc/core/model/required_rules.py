@@ -9,23 +9,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.core.model.accounting.billing import committed_part
-from raftalloc.core.model.cluster.access import Unbind
-from raftalloc.core.model.commands import ApplyQuotas, CountEarlierSpending
-from raftalloc.core.model.fleet.cards import ReportCards
-from raftalloc.core.model.quotas.billing_calendar import SetCalendar
-from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_13
-from raftalloc.core.model.throttling.throttle import DrawRate
+from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
 
 if TYPE_CHECKING:
     from raftalloc.core.model.commands import Command
 
 RULES_REMEDY: Final = "upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold"
-ADDED_COMMANDS: Final[tuple[type[Command], ...]] = (CountEarlierSpending, SetCalendar, ReportCards)
-ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
-    ApplyQuotas: ("nodes.allowance.models",),
-    Unbind: ("exact", "keep_tokens"),
-}
+ADDED_COMMANDS: Final[tuple[type[Command], ...]] = ()
+ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {}
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 
 
@@ -34,14 +25,7 @@ def required_rules(command: Command) -> int:
     is_new = isinstance(command, ADDED_COMMANDS) or any(
         is_set(command, path) for path in ADDED_FIELDS.get(type(command), ())
     )
-    return RULES_13 if is_new or _commits_calls(command) else PREVIOUS_RULES
-
-
-def _commits_calls(command: Command) -> bool:
-    """Check for the dimensions of the rule `committed_calls`, which are new values of older fields."""
-    if not isinstance(command, DrawRate):
-        return False
-    return bool(committed_part(command.billing.estimated + command.billing.confirmed_estimated))
+    return RULES_14 if is_new else PREVIOUS_RULES
 
 
 def is_set(record: Any, path: str) -> bool:

@@ -13,6 +13,7 @@ from base64 import b64encode
 from pathlib import Path
 
 from raftalloc import ResourceManager, TokenUsage
+from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli.replicas.ports import free_ports
 from tests.compat.deployment import Deployment
 
@@ -49,6 +50,9 @@ STEPS = (
     ("quota adjust research tokens.billed=100 --reason correction", 0),
     ("quota set notebooks --budget gpu=100h/month --gpu-idle-timeout 30m", 0),
     ("price set gpu=3", 0),
+    ("price set --timezone Europe/Berlin", 0),
+    ("price import listed gpt-4o-mini --provider openai", 0),
+    ("quota set customer --budget cost=10/month --models gpt-4o*", 0),
     ("auth bind alice --role agent --scope auditor", 0),
     ("submit cpu=4 memory=8 api_quota=1000 --agent auditor_1 --workflow audit --key first", 0),
     ("submit cpu=1 --count 2 --gang --agent trainer_1 --workflow training", 0),
@@ -56,6 +60,7 @@ STEPS = (
     ("node register sized cpu=1 --gpu L4:1 --attribute gpu.memory_gb=24", 0),
     ("submit gpu=6Gi --agent viewer-7d9f8b6c5-x2k9p --workflow inference", 0),
     ("submit memory=1 --term non-migratable --agent notebooks_1 --workflow analysis", 0),
+    ("node register watched --gpu T4:1", 0),
     ("admin snapshot", 0),
     ("submit cpu=6 --agent auditor_2 --workflow audit --key rejected", 1),
     ("quota set secure cpu=3", 0),
@@ -95,6 +100,23 @@ async def make_billed_call(deployment):
             permit.settle(usage=TokenUsage(input=900, output=40))
 
 
+async def withhold_card(deployment):
+    """Take away a grant whose holder still fills its card."""
+    tls = deployment.directory / "certs"
+    fill = fleet_pb2.CardFill(device=0, units=900, process_id=7, process_name="python")
+    use = fleet_pb2.NodeUse(node_id="watched", idle_ms=[0], fills=[fill])
+    report = fleet_pb2.HeartbeatRequest(node_ids=["watched"], measured=[use])
+    async with ResourceManager(endpoints=[deployment.endpoint], tls=tls) as manager:
+        held = await manager.acquire(gpu=1, gpu_models=["T4"], agent_id="viewer_2", local=False)
+        await manager.client.fleet.heartbeat(report)
+        await asyncio.sleep(2)
+        await manager.terminate(held.id, reason="stuck")
+        await manager.client.fleet.heartbeat(report)
+        await asyncio.sleep(2)
+        events = await asyncio.to_thread(deployment.online, "events read --type CardsWatched")
+    assert events[-1]["detail"]["withheld"], events
+
+
 def write_fixtures(directory, output):
     os.environ.update({KEY_VARIABLE: KEY, "RAFTALLOC_TLS_DIRECTORY": str(directory / "certs")})
     deployment = Deployment(directory, free_ports(3), settings=SETTINGS, tls="mutual")
@@ -105,6 +127,7 @@ def write_fixtures(directory, output):
         for command, exit_code in STEPS:
             deployment.online(command, exit_code)
         asyncio.run(make_billed_call(deployment))
+        asyncio.run(withhold_card(deployment))
         (finished,) = deployment.online("allocation list --workflow finished")["allocations"]
         deployment.online(f"allocation resize {finished['id']} cpu=1 matlab=1")
         deployment.online(f"allocation release {finished['id']}")
