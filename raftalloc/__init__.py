@@ -15,8 +15,6 @@ The names exported here are the public Python API. They are imported lazily,
 so that the daemon and the store process load only the modules they need.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

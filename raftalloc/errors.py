@@ -21,8 +21,6 @@ The state machine returns rejections as `Rejection` values. Operational errors u
 and violated invariants are assertion failures that stop the replica.
 """
 
-from __future__ import annotations
-
 from functools import wraps
 from typing import TYPE_CHECKING, Any, cast
 

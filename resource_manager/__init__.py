@@ -4,8 +4,6 @@ Its `ResourceManager` differs in three ways: `utilization` is in percent, a rese
 raises, and config/resource_manager.yaml is read by default.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final

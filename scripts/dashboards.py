@@ -1,7 +1,5 @@
 """The Grafana dashboards in deploy/grafana/dashboards/. Run ./scripts/dashboards after a change."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

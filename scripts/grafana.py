@@ -1,7 +1,5 @@
 """Build the JSON of a Grafana dashboard from rows of panels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final

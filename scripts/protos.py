@@ -8,8 +8,6 @@ The client also supports protobuf 5, whose generator wrote the same code except 
 Those are set back, and `scripts/check-install` runs the client on that version.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

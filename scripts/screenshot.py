@@ -1,7 +1,5 @@
 """Take the README's screenshot: the Queue page of a real replica with the compliance fleet."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Render raftalloc/client/stubs/generated.py from the proto descriptors. Used by protos.py."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from pathlib import PurePosixPath
@@ -54,8 +52,6 @@ HEADER = '''\
 
 `Client` documents the common arguments (`timeout`, `stale`) and errors.
 """
-
-from __future__ import annotations
 
 from raftalloc.api.v1 import (
 {modules})

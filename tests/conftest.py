@@ -1,7 +1,5 @@
 """Command-line options, Hypothesis profiles and fixtures for all tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

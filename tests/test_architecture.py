@@ -1,7 +1,5 @@
 """The import contracts, which scripts/lint enforces, cover every package."""
 
-from __future__ import annotations
-
 import configparser
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Loading and validating the cluster configuration."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import fields

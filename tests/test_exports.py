@@ -1,7 +1,5 @@
 """Pin the public Python names, so that none is added or removed by accident."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import subprocess

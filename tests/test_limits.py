@@ -1,7 +1,5 @@
 """The `[limits.*]` sections, which set a new cluster's initial quotas, and their error messages."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

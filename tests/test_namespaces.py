@@ -1,7 +1,5 @@
 """The hosts that network tests run on."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

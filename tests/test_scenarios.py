@@ -4,8 +4,6 @@
 syntax. A scenario that starts with "# Rule `name`" is the example of that rule, and must depend on it.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

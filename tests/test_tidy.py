@@ -1,7 +1,5 @@
 """Source rules that the linters do not cover, chiefly the determinism of the core."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Exit codes: 0 clean shutdown, 1 node rejected or cluster unreachable, 2 invalid arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

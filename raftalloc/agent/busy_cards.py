@@ -1,7 +1,5 @@
 """Report the busy and idle GPUs of a machine that has no node agent. This reports no other load."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Tell how much of a card is filled by work, which decides when a withheld card returns to service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.devices import BUSY_PERCENT

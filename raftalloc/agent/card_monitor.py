@@ -11,8 +11,6 @@ times. That includes a card that neither a process nor persistence mode keeps op
 lost. A permanent NVML session would keep it open, but could block MIG changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Keep the cards of a node from `up --register`, which has no agent, in line with the driver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ the paths in /proc/self/cgroup may not exist under the mount point; the mount po
 process's own cgroup. The `root` parameters are `/` except in tests.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -6,8 +6,6 @@ its instances are offered instead. The tests use a fake NVML, not hardware.
 Without persistence mode, opening a card takes seconds. Never call the driver on an event loop.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

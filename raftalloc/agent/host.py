@@ -3,8 +3,6 @@
 `root` locates the few /sys files that psutil does not cover, and is `/` except in tests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -9,8 +9,6 @@
 Resources and attributes that cannot be detected are omitted.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ An embedded replica holds it for as long as it is open, and writes its identity 
 client holds it only while it registers the machine, and leaves the file empty.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

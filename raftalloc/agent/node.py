@@ -5,8 +5,6 @@ has forgotten the node or the machine has changed. It retries indefinitely while
 the cluster does not count that time against the timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

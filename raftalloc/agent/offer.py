@@ -4,8 +4,6 @@ Before an allocator first offers the machine, its process takes the `MachineLock
 replicas, and asks each of the user's other clusters whether it has the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

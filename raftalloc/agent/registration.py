@@ -1,7 +1,5 @@
 """Register a node without erasing the values that others have set."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING

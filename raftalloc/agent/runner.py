@@ -1,7 +1,5 @@
 """Run the node agent as a process, for `raftalloc agent` and `python -m raftalloc.agent`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

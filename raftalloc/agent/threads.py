@@ -1,7 +1,5 @@
 """Call the GPU driver, which can take seconds or hang, away from the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Future

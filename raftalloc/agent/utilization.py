@@ -9,8 +9,6 @@ CPU and network use are exponential moving averages over about `SMOOTHING_S`. Re
 cannot be measured are omitted. `card_monitor` measures the GPUs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import cgroups, host

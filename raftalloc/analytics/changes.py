@@ -4,8 +4,6 @@ Resize and end events do not carry the previous demand, so the stream tracks it 
 that changes an allocation's demand needs handling only here.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.core.model.events import Ended, Event, Granted, Resized

@@ -5,8 +5,6 @@ al., Dominant Resource Fairness, NSDI 2011, section 4). Jain's index (Jain, Chiu
 1984) ranges from 1/n, when one of n holds everything, to 1 for equal shares.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final

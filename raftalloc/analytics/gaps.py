@@ -1,7 +1,5 @@
 """Unbilled periods: steps of cluster time, and periods lost in a restore."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

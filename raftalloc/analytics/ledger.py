@@ -17,8 +17,6 @@ Work that should have ended while the cluster had no leader is charged only unti
 Reports compute the accounts from `rollups`, and merge the groups beyond `GROUPS_MAX`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final

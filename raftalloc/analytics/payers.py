@@ -1,7 +1,5 @@
 """Attribute costs using the quota hierarchy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ Slurm's last MAX_TRES_GRES example prints 3.0, but its formula gives 4.0. This m
 formula.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

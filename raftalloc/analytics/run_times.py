@@ -1,7 +1,5 @@
 """Distributions of run times, and the recent work from which start ranges are simulated."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgpack

@@ -5,8 +5,6 @@ adjacent pairs merge and the width doubles. Values are integrals (amount x ms), 
 only resolution.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final

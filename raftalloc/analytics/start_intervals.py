@@ -1,7 +1,5 @@
 """The intervals at which similar requests leave the queue, modelled as a renewal process."""
 
-from __future__ import annotations
-
 from math import sqrt
 from statistics import NormalDist
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Consecutive grants of one job array with the same wait and size are aggregated, 
 millions of tasks costs little more than a dictionary entry per task.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final

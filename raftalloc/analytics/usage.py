@@ -4,8 +4,6 @@ Utilization is in parts per million of the capacity registered at the time, on n
 in any state. Each log entry is one instant, so intermediate values within it are ignored.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

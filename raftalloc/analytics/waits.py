@@ -4,8 +4,6 @@ Most waits are 0 and job array members start together, so a count per distinct v
 memory than the samples.
 """
 
-from __future__ import annotations
-
 
 class WaitHistogram:
     """An exact histogram of wait times for each priority."""

@@ -1,7 +1,5 @@
 """An audit record and its JSON and CSV forms, shared by the server and the client."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii

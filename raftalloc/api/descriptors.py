@@ -1,7 +1,5 @@
 """Read field descriptors under every supported protobuf version."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -6,8 +6,6 @@ value is too short for all of them. `gpu.memory_gb` is the size of the smallest 
 each card's. Discovery puts that list in `gpu.card_memory_gb`, and only if the sizes differ.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

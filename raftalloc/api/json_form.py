@@ -4,8 +4,6 @@ Unlike protobuf's own mapping, this lists every field, keeps int64 values as num
 prefix of enum values.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The allocation labels that both client and server read."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PROJECT_LABEL: Final = "mcp.project"

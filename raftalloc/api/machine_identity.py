@@ -1,7 +1,5 @@
 """Decide from their attributes whether two reports or nodes describe one machine."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.resources.card_identity import read_uuids

@@ -1,7 +1,5 @@
 """The limits of `Calls.Multiplex` and its long polls that client and server share."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PATH: Final = "/raftalloc.api.v1.Calls/Multiplex"

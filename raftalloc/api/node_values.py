@@ -1,7 +1,5 @@
 """Convert between node messages and the layers of `core.model.fleet.node_layers`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2

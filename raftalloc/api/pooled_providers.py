@@ -1,7 +1,5 @@
 """The notice that providers of one plain kind serve the same requests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ CLI flags, quota file keys, diff rows, validation and conversion are derived fro
 existing type, add it to the message, to the stored record and to this table. Keys and flags are public API.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final

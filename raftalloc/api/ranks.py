@@ -3,8 +3,6 @@
 New work has the rank of its priority. `service/leader/backlog.py` ranks commands the same way.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, reservations_pb2, throttle_pb2, types_pb2

@@ -5,8 +5,6 @@ Nested messages, strings and packed fields share the length-delimited wire type 
 column into an array, without creating an object per item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final

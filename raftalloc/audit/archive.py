@@ -8,8 +8,6 @@ encryption at rest, the whole content is sealed under the file's name. Replicas 
 The blocks are a list of `[index, block]`, whose SHA-256 is in the checkpoint.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -4,8 +4,6 @@ Every event becomes a record. A type that is missing here has the kind `other`, 
 shown, and tests/audit/test_catalog.py fails until it is listed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, get_args
 

@@ -1,7 +1,5 @@
 """Check event blocks against the log's hash chain."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ The line is compact ASCII. The signature, in Base64, covers `raftalloc audit che
 byte and the value of `checkpoint`. RSA uses PKCS #1 v1.5 and ECDSA uses DER, both with SHA-256.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The chain starts as 32 zero bytes, and does not cover newlines. A checkpoint's `
 previous one's `next`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from hashlib import sha256

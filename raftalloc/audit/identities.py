@@ -1,7 +1,5 @@
 """Name the items of a list of settings as their authors do, such as `requests/min` or `cost/month`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.throttling.throttle import SLOTS

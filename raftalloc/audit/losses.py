@@ -1,7 +1,5 @@
 """Recognize the log entry of a restore, and the period that it lost."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftalloc.core.codec import entries

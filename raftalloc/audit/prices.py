@@ -1,7 +1,5 @@
 """Describe a change of the price list. Prices are matched by name and date, since their positions shift."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.audit.summaries import UNSET, quote

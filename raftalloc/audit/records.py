@@ -1,7 +1,5 @@
 """Derive the audit records of one event block."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from functools import cached_property

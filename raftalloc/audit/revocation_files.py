@@ -10,8 +10,6 @@ mistake does not erase them. They can thus hold changes of another cluster with 
 is identified by its digest, and a change counts only if it follows the backup in both index and time.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -43,7 +41,6 @@ _UNREADABLE: Final = (OSError, RaftallocError, ValueError)
 RecordedEvent = Revocation | access.RoleBound
 """A binding is recorded because it can undo a removal."""
 _TYPES: Final = {each.__name__: each for each in get_args(RecordedEvent)}
-_FIELD_TYPES: Final = {"int": int, "str": str, "bool": bool}
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +161,6 @@ def _decode(line: bytes) -> Change:
         case [int(at_ms), int(index), str(digest), int(expires_ms), str(name), *values] if (
             kind := _TYPES.get(name)
         ):
-            if list(map(type, values)) == [_FIELD_TYPES[str(each.type)] for each in fields(kind)]:
+            if list(map(type, values)) == [each.type for each in fields(kind)]:
                 return Change(at_ms, index, kind(*values), digest, expires_ms)
     raise ValueError("a line is damaged")

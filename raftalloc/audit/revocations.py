@@ -3,8 +3,6 @@
 The files' signatures are not checked, so only changes that take rights away are repeated.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, get_args
 

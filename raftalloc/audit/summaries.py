@@ -1,7 +1,5 @@
 """Describe a change in one line of text, in display units."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Convert the stored numbers of audit values to the units that users write."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Convert events to the values of audit records, without secrets."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields, is_dataclass
 from functools import cache
@@ -17,6 +15,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.fleet.pools import NodeMoved
+from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
 
 if TYPE_CHECKING:
@@ -47,20 +46,21 @@ def redact(text: str) -> str:
 @cache
 def _converters(record_type: Any) -> list[tuple[str, Callable[[Any], Any] | None]]:
     return [
-        (field.name, _converter(record_type.__name__, field.name, str(field.type)))
+        (field.name, _converter(record_type.__name__, field.name, field.type))
         for field in fields(record_type)
         if not field.name.endswith("digest")
     ]
 
 
-def _converter(type_name: str, name: str, annotation: str) -> Callable[[Any], Any] | None:
-    if annotation == "int" and (names := enum_names(type_name, name)):
+def _converter(type_name: str, name: str, field_type: object) -> Callable[[Any], Any] | None:
+    if field_type is int and (names := enum_names(type_name, name)):
         return lambda number: names[number].upper() if number in names else number
-    if annotation == "str" and name.endswith("subject"):  # A rejection can name a token.
+    if field_type is str and name.endswith("subject"):  # A rejection can name a token.
         return redact
-    if annotation in ("int", "str", "bool", "tuple[str, ...]"):
+    if field_type in (int, str, bool, tuple[str, ...]):
         return None
-    is_mapping = annotation == "Vector" or annotation.startswith("tuple[tuple[str")
+    # Labels are shown as a list of pairs.
+    is_mapping = field_type in (Vector, tuple[tuple[str, str], ...]) and name != "labels"
     return dict if is_mapping else _nested
 
 

@@ -3,8 +3,6 @@
 The bytes of every line are checked, so a file that passes holds nothing that a replica did not sign.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,16 +1,15 @@
 """Check the field types of a dataclass that was built from stored or received data."""
 
-from __future__ import annotations
-
+from annotationlib import type_repr
 from dataclasses import fields
-from typing import Any
+from typing import Any, get_args
 
 
 def checked[Record: Any](record: Record) -> Record:
-    """Return the record, or raise TypeError. Annotations must be postponed and name built-in types."""
+    """Return the record, or raise TypeError. Each field must have a plain type or a union of those."""
     for field in fields(record):
-        value = getattr(record, field.name)
-        found = "None" if value is None else type(value).__name__
-        if found not in field.type.split(" | "):
-            raise TypeError(f"{field.name}: expected {field.type}, got {found}")
+        found = type(getattr(record, field.name))
+        if found not in (get_args(field.type) or (field.type,)):
+            expected = type_repr(field.type)
+            raise TypeError(f"{field.name}: expected {expected}, got {found.__name__}")
     return record

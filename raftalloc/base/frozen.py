@@ -1,7 +1,5 @@
 """A faster `__init__` for the frozen dataclasses that every command creates."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from functools import wraps
 from typing import Any

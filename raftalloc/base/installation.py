@@ -1,7 +1,5 @@
 """Tell the complete package from raftalloc-client, which has only some of its files and dependencies."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.util import find_spec
 

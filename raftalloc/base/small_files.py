@@ -1,7 +1,5 @@
 """Read and replace small files. Reads are bounded, so that a wrong path such as /dev/zero fails at once."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Probe this machine's addresses by binding them, which sends nothing."""
 
-from __future__ import annotations
-
 import socket
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 An alias never shadows a real command, and arguments after `--` are left alone.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 Every parser raises `InvalidRequest` with the field name and the expected syntax.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The `--index` and `--time` options, which select a past state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Final
 

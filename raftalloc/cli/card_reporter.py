@@ -1,7 +1,5 @@
 """The process that reports this machine's GPUs to a cluster from `up`. Its argument is the cluster's directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Charts drawn with text characters. Every scale starts at zero."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@
 parameters (see `option_groups`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Give each invited principal its own default agent, so that people who share a quota take turns."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Final

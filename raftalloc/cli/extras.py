@@ -1,7 +1,5 @@
 """Errors for commands whose optional dependencies are missing."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 

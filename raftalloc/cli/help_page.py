@@ -4,8 +4,6 @@ Typer's own layout shows Python types, splits words to fit its tables, and keeps
 docstrings. Commands and parameters are typed as `Any` because the Click version is internal to Typer.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import textwrap

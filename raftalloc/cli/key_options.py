@@ -1,7 +1,5 @@
 """The options that supply encryption keys to commands that read or write stored data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Final
 

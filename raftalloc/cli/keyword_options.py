@@ -1,7 +1,5 @@
 """Let enum options accept every spelling of a keyword: best_fit, best-fit or BestFit."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Point the gRPC addresses of a generated configuration at a host of this machine."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Options and errors of the commands that listen on a port."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated

@@ -13,8 +13,6 @@ A cluster's directory contains:
 This module owns process management, and talks to replicas only through the public API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Entry point and global options of the `raftalloc` command."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The options of `raftalloc kubernetes` that serve the external metrics API."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """The options that select a billing month as the period of a report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 

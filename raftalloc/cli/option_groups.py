@@ -4,8 +4,6 @@ Typer builds a command from a function signature. `with_flat_signature` gives a 
 signature, and `group_arguments` rebuilds the dataclasses from the parsed values.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from dataclasses import is_dataclass

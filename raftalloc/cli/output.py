@@ -8,8 +8,6 @@ On a terminal, output is *brief*: tables fit the window, and times and money are
 read a pipe or file, so those get every column and exact values, as does `-o wide`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

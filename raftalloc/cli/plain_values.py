@@ -5,8 +5,6 @@ or invalid value still goes to Typer, so the results and the error messages are 
 without a declared range takes 0 to `NUMBER_MAX`, which the API's 64-bit fields can hold.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from functools import partial

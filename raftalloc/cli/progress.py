@@ -4,8 +4,6 @@ Progress goes to stderr: a bar on a terminal, otherwise an occasional line. The 
 requests a stop; the second raises `KeyboardInterrupt`.
 """
 
-from __future__ import annotations
-
 import signal
 from time import perf_counter
 from typing import TYPE_CHECKING, Final, Self

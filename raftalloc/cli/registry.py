@@ -4,8 +4,6 @@
 the command's own help; tests/cli/test_help.py checks this.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import cache
 from importlib import import_module

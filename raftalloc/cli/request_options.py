@@ -1,7 +1,5 @@
 """Request options shared by `submit`, `explain` and `what-if`, and the `--term` parser."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final

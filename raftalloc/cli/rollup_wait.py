@@ -1,7 +1,5 @@
 """Run a query that needs the rollups, and show their progress while it waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

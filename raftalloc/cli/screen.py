@@ -1,7 +1,5 @@
 """Full-screen terminal helpers: tables that fit the window, and the quit key."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

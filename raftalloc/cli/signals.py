@@ -1,7 +1,5 @@
 """Graceful SIGINT and SIGTERM handling for commands that must stop child processes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Suggest the intended name of a missing node, quota, pool or trigger, or the intended command."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -3,8 +3,6 @@
 Rich is slow to import and to render, so it lays out only the tables that need wrapping.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Long cells wrap between words. Optional columns are left out if they would squee
 Columns that still do not fit continue on an indented line below each row.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final

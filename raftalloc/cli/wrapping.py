@@ -1,7 +1,5 @@
 """Measure text in terminal columns, and break it between words."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
     nodes = [node async for node in client.fleet.list_all_nodes()]
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ and the environment, `schema` validates the result and `load` assembles it. Ever
 `ConfigError` that names the file and line (or the variable), the key and a remedy.
 """
 
-from __future__ import annotations
-
 from raftalloc.config.clients import find_client_tls
 from raftalloc.config.load import embedded_config, load_config, load_connection
 from raftalloc.config.options import Address, Config, Replica

@@ -9,8 +9,6 @@ In order of precedence:
 4. The client files of a cluster with one of the endpoints that the user has started or joined.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

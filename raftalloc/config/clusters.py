@@ -4,8 +4,6 @@ A cluster is *started* from `raftalloc up` until `down` or Ctrl-C: its directory
 or a reboot leaves that file, so a started cluster whose replicas are not running is in an outage.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

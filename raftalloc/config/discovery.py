@@ -4,8 +4,6 @@ See docs/reference/clients.md. The result never depends on whether a cluster is 
 so an outage cannot send a program to another allocator.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ bindings decide the rights, and the certificate the expiry; `roles` and `expires
 The checksum detects damage in transit, not forgery.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass, fields

@@ -1,7 +1,5 @@
 """Build a `Config` from a TOML or YAML file and the environment."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import fields, replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every user of the machine can reach a loopback port, and the metrics name the tenants.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 

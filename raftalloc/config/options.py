@@ -5,8 +5,6 @@ option, and a test keeps the two in sync. Durations are in milliseconds and size
 the name gives another unit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import astuple, dataclass, field, fields

@@ -4,8 +4,6 @@ A policy that contradicts a `queue` option is an error. Python and the CLI apply
 to quotas that they create, and other gRPC clients can read them from `GetQuotaUsage`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config.options import Queue

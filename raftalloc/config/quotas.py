@@ -9,8 +9,6 @@ Each section defines one node of the quota tree, using the quota settings or the
     unknown_agent_types           refuse_unknown of the `default` quota (only in limits.global)
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 

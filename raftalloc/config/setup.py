@@ -1,7 +1,5 @@
 """Separate the set-up, which is replicated state, from the options of each replica."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final

@@ -4,8 +4,6 @@ A later include overrides an earlier one, the including file overrides both, its
 next, and environment variables override all. A relative path starts at the file that contains it.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Key paths, size limits and syntax errors, shared by the TOML and YAML readers."""
 
-from __future__ import annotations
-
 import io
 import unicodedata
 from itertools import islice

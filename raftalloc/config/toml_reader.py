@@ -4,8 +4,6 @@ tomllib has no limits and reports no positions. Both come from the file's outlin
 strings and comments blanked, so that every remaining punctuation mark is syntax.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import islice

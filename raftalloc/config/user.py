@@ -7,8 +7,6 @@
 Only the owner can read these. Each file is replaced atomically, and connection.json last.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

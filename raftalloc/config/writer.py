@@ -1,7 +1,5 @@
 """Write plain values as a file that `Document.read` reads back unchanged."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ PyYAML's own constructor follows YAML 1.1, which reads `off` as false, `010` as 
 and lets a repeated key replace the first. Here such scalars stay text and repeats are errors.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass

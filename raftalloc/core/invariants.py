@@ -5,8 +5,6 @@ the incremental bookkeeping. This scans the whole state: tests run it after ever
 only on request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

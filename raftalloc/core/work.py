@@ -8,8 +8,6 @@ decision and may differ between releases.
 A cost is a fixed estimate in microseconds of CPU. It only has to be right within a factor of three.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from greenlet import getcurrent, greenlet

@@ -4,8 +4,6 @@
 for code without an event loop. `base`, `connection` and `backend` open and close it.
 """
 
-from __future__ import annotations
-
 from raftalloc.manager.managers import ResourceManager, SyncResourceManager
 from raftalloc.manager.sync_handles import SyncAllocation, SyncReservation
 

@@ -1,7 +1,5 @@
 """The access control methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 from raftalloc.api.v1 import access_pb2, types_pb2
 from raftalloc.client.handles import access
 from raftalloc.client.model.access import IssuedToken

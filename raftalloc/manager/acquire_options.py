@@ -1,10 +1,9 @@
 """The keyword arguments of `acquire`: their types, and their conversion to a request."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from functools import lru_cache
@@ -85,7 +84,7 @@ def show_keywords[Method: Callable[..., object]](acquire: Method) -> Method:
 
     Passing a default equals omitting it. Amounts have no such value, so they stay in `**options`.
     """
-    signature = inspect.signature(acquire)
+    signature = inspect.signature(acquire, annotation_format=Format.STRING)
     *positional, options = signature.parameters.values()
     defaults = dict.fromkeys(("wait", "local", *_REQUEST_FIELDS, *_OWN_OPTIONS), None)
     keywords = (

@@ -1,7 +1,5 @@
 """The allocation methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Unpack, overload

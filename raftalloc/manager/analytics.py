@@ -1,7 +1,5 @@
 """The analysis and price methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import analytics_pb2

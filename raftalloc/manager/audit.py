@@ -1,7 +1,5 @@
 """The audit trail methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Either comes with a background thread. An embedded replica runs on that thread, 
 renewing leases while the application's loop is blocked. Opening and closing block.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shlex

@@ -3,8 +3,6 @@
 The change has been made by then, so a failed or slow lookup only omits its warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING

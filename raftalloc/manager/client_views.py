@@ -5,8 +5,6 @@ services and their streams refer to the anchor. Each service shares its attribut
 method that the program patches is also the one that the manager calls.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ application's loop. All other calls stay on the caller's loop, which saves two t
 `raftalloc.agent` is imported only where it is used, because it would double the start-up time of a script.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A process pool pickles the arguments of every task. Each worker thread therefore
 it has restored, so that a million tasks need one connection per worker and not a million.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from dataclasses import astuple, dataclass, field

@@ -1,7 +1,5 @@
 """The decorator that `requires` returns, which holds resources during each call of a function."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """The read-only diagnostic methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.manager.base import ManagerBase

@@ -4,8 +4,6 @@ The session refers to every handle that it renews, so those are never collected.
 gets a view: a second object with the same state, to which nothing else refers.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import weakref

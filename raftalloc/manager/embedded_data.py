@@ -3,8 +3,6 @@
 A program that runs before `up` leaves data with nothing in it, which must not hide the cluster.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

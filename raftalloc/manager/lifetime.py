@@ -5,8 +5,6 @@ the anchor is gone and the remaining work has ended, the connection closes. No c
 another manager, so managers share neither grants nor credentials.
 """
 
-from __future__ import annotations
-
 import atexit
 import concurrent.futures.thread  # noqa: F401 - its fork hook takes a lock, so it must run after this module's
 import gc

@@ -1,7 +1,5 @@
 """Keep the embedded replicas of different programs from granting the same machine or GPU."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

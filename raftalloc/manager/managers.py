@@ -9,8 +9,6 @@ Example:
             ...
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

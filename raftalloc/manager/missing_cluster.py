@@ -4,8 +4,6 @@ A program that runs as another user, as under systemd, does not find its author'
 remedy would then be to register something that the author has already registered.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2

@@ -1,7 +1,5 @@
 """A clear error for `with` on the asynchronous API."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NoReturn
 
 

@@ -1,7 +1,5 @@
 """Submit one request of `acquire` with this machine's name, and explain what the leader's pin causes."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The pool methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The quota and budget methods of `ResourceManager`. See docs/concepts/quotas.md."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any
 

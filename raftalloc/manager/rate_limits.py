@@ -1,7 +1,5 @@
 """The rate limit methods of `ResourceManager`. See docs/guides/llm.md."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING

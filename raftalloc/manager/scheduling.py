@@ -1,7 +1,5 @@
 """The queue, reservation and rules methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The set-up file methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

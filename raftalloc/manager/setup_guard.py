@@ -1,7 +1,5 @@
 """Stop a program, such as a unit test, from changing the set-up of a cluster that it never chose."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Blocking wrappers around allocation and reservation handles."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 

@@ -1,7 +1,5 @@
 """The result of `ResourceManager.get_timeline`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

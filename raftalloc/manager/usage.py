@@ -1,7 +1,5 @@
 """The utilization, cost and history methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import logging
 from datetime import date
 from typing import TYPE_CHECKING, Final

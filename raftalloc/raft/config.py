@@ -1,7 +1,5 @@
 """Raft settings and address validation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

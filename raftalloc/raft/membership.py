@@ -8,8 +8,6 @@ Membership is bound to an incarnation, the random id of a data directory. The re
 enough, because a wiped replica has forgotten its votes and acknowledgements.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Self
 

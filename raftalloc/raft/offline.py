@@ -1,7 +1,5 @@
 """Read the WAL of a stopped replica, or mark one of its entries to be skipped."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Assembles the pysyncobj-based protocol, the WAL and a transport into a running node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import ConfigError

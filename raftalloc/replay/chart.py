@@ -1,7 +1,5 @@
 """Render utilization over time as an SVG chart with one line per resource kind."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from html import escape
 from typing import Final

@@ -1,7 +1,5 @@
 """Build the JSON report of a replay (see docs/reference/traces.md)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

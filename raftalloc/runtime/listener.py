@@ -5,8 +5,6 @@ the time to send or receive them, nor the number of connections, so a thin proto
 does. Each connection serves one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Process-wide tuning of malloc, the garbage collector and resident memory."""
 
-from __future__ import annotations
-
 import _thread
 import ctypes
 import gc

@@ -4,8 +4,6 @@ Production and simulation differ only in how they implement these protocols. The
 and `storage` packages access time, randomness, sockets, files and subprocesses only through them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 

@@ -1,7 +1,5 @@
 """POSIX implementations of the `ports` protocols: time, randomness, disk, TCP and processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -11,8 +11,6 @@ The CA key is needed only for issuing and is best stored elsewhere. Files are ov
 request, and each is replaced atomically. Keys have mode 0600.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

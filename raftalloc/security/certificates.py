@@ -5,8 +5,6 @@ and client authentication) or clients, but an external RSA, ECDSA or Ed25519 CA 
 are unencrypted so that processes can start unattended; file permissions protect them.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sans-I/O TLS and plaintext channels. The caller moves bytes to and from the socket."""
 
-from __future__ import annotations
-
 import ssl
 from functools import cached_property
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ Connections require mutual TLS 1.3. Hostname checking is off because Raft member
 ID, not address; callers must check the peer's `Identity` themselves.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import threading

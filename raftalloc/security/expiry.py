@@ -1,7 +1,5 @@
 """The expiry warning, shared by the daemon and the command line."""
 
-from __future__ import annotations
-
 import base64
 import re
 import time

@@ -1,7 +1,5 @@
 """Locate and read the CA bundle, certificate and private key used for mutual TLS."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

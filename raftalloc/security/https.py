@@ -1,7 +1,5 @@
 """The certificate of an HTTPS server, which follows its files."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A replica's TLS credentials, validated in the same way at startup and on every reload."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import ConfigError

@@ -1,7 +1,5 @@
 """Create and edit key files. Every change is atomic and durable, and keeps the file's comments."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

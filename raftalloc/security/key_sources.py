@@ -3,8 +3,6 @@
 Any text from a source may be a secret, so errors never quote it.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

@@ -20,8 +20,6 @@ Associated data binds each value to its place:
     backup frame            the digest of all preceding bytes
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

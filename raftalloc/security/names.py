@@ -7,8 +7,6 @@ The role prevents a client from impersonating a replica of the same name. The cl
 certificate from being used in another cluster.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

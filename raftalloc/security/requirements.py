@@ -5,8 +5,6 @@ failed handshake tells the rejected side nothing. Each check returns the first r
 met, or an empty string.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.security.certificates import parse_certificates

@@ -1,7 +1,5 @@
 """Read the fields of a certificate that revocation and expiry checks need."""
 
-from __future__ import annotations
-
 from cryptography import x509
 
 

@@ -3,8 +3,6 @@
 RSA keys use PKCS #1 v1.5 and ECDSA keys DER signatures, both over SHA-256.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ through `transport` to one of the `servicers`, which uses `convert` to translate
 messages and the core. Historical and expensive reads run in the `worker` subprocess.
 """
 
-from __future__ import annotations
-
 import os
 
 # gRPC logs every failed handshake to stderr, which would let unauthenticated peers fill the disk.

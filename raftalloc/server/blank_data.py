@@ -1,7 +1,5 @@
 """Tell whether an embedded replica's data has the same contents as a new replica's."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

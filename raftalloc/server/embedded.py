@@ -7,8 +7,6 @@ Example:
     await replica.close()
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import aclosing
 from dataclasses import replace

@@ -4,8 +4,6 @@ An empty message takes two bytes on the wire and a hundred times as many once pa
 a request's size does not bound its memory. Each field's own limit is checked later, by its converter.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api import unparsed

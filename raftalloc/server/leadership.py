@@ -1,7 +1,5 @@
 """Leader status and replica addresses for the API layer."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final

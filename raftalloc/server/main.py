@@ -10,8 +10,6 @@ If DNS does not respond at startup, the replica waits. A name that does not exis
 78. A supervisor should restart the replica after code 70, but not after 2, 73 or 78.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -7,8 +7,6 @@ lazily, so a later entry may have been acknowledged. One that was not is a call 
 client never learned. An entry that cannot be applied is skipped, and starts recovery mode.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

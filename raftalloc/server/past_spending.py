@@ -1,7 +1,5 @@
 """Read what the teams of new budgets have spent in those budgets' periods, from the rollups."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Converters accept any well-formed name, because only the state knows which ones are registered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

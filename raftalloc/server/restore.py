@@ -11,8 +11,6 @@ A target may be a mount point, so it is built in a subdirectory of itself. Its i
 last, and a replica refuses the directory until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

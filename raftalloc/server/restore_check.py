@@ -1,7 +1,5 @@
 """Load a restored data directory as a replica would, without a network."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import TYPE_CHECKING
 

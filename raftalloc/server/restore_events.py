@@ -4,8 +4,6 @@ A backup holds two states: its last, and the base from which its blocks can be r
 them once here recreates the snapshots in between, so that queries on past states stay quick.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -8,8 +8,6 @@ stored outcomes without a log entry. Calls that are not refused pay nothing for 
 A first attempt that timed out may still be in flight, so the leader waits for such entries before it looks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

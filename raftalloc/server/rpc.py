@@ -4,8 +4,6 @@ The table is built from the proto descriptors, so the server cannot start if a m
 or a `policy` option (options.proto). Both gRPC and in-process calls use it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from inspect import isgeneratorfunction

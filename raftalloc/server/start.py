@@ -1,7 +1,5 @@
 """Entry point of `raftallocd`. Minimizes import time, then runs `server.main`."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

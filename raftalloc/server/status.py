@@ -5,8 +5,6 @@ can distinguish "not applied" from "outcome unknown". `raftalloc-rejection-bin` 
 message when the error has a field or numbers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

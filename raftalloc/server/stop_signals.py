@@ -4,8 +4,6 @@ SIGHUP, which log rotation sends, is logged and ignored. On a terminal, it means
 closed, and starts a shutdown.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

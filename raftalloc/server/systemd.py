@@ -3,8 +3,6 @@
 The protocol is one datagram to `$NOTIFY_SOCKET`; see sd_notify(3).
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from typing import TYPE_CHECKING, Final

@@ -8,8 +8,6 @@ The error's field is a path that ends in the field number, such as `terms.roles[
 Released clients recognize an older server by the form `field 9` of a top-level field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

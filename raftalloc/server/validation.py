@@ -5,8 +5,6 @@ remedy. Sizes are checked before contents to bound the cost of hostile input, an
 truncated in messages.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from functools import lru_cache

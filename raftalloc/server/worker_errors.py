@@ -1,7 +1,5 @@
 """Serialize exceptions in the query worker and rebuild them in the replica."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftalloc.api.v1 import types_pb2

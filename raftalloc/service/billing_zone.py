@@ -1,7 +1,5 @@
 """Bring the offsets of the billing time zone into the log, so that budgets renew in that zone."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from datetime import datetime, timedelta
 from functools import lru_cache

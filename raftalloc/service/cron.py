@@ -5,8 +5,6 @@ of a gap that swallows its time, and in the first pass of a repeated hour. One w
 starts with `*` follows the clock: it skips the gap and fires in both passes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo

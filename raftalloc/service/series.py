@@ -4,8 +4,6 @@ The core cannot evaluate a schedule, because time zone rules depend on the host.
 proposes the start times.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import islice, takewhile
 from typing import Final

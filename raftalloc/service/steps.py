@@ -9,8 +9,6 @@ inside the gate and must not use `asyncio.timeout` or anything else that needs a
 A deadline or a cancellation is raised at the yield, as it would be at an await.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Protocol
 

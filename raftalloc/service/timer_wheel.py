@@ -1,7 +1,5 @@
 """Serve many timeouts, most of which never expire, with one timer."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

@@ -3,8 +3,6 @@
 The newest intact backup is never deleted, and neither is a file that is not a backup.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

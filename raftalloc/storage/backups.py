@@ -15,8 +15,6 @@ to the digest of all preceding bytes, so frames cannot be dropped, reordered or 
 backup. Releases before 0.4.0 wrote the same without compression, as versions 1 and 2.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -3,8 +3,6 @@
 The freed space is less than the reserve of `disk_space`, so it serves only the work already granted.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -19,8 +19,6 @@ With encryption, `identity.json` and segment headers carry format 2, and `stoppe
 error text. The log and the event store are always under the one key that `identity.json` names.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

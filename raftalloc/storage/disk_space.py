@@ -6,8 +6,6 @@ a large disk that is nearly full of other files is not low while gigabytes remai
 reserve too, since no file can be created without one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -4,8 +4,6 @@ Other processes can read a child's arguments and environment, and loading the ke
 a command or find a file that has changed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Find the keys that stored data needs. This takes no keys and no locks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError

@@ -11,8 +11,6 @@ Appends are pipelined up to `PENDING_BYTES_MAX`. They are batched for `BATCH_DEL
 waking the child costs more than writing a block.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

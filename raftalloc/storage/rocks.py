@@ -22,8 +22,6 @@ Retention deletes blocks as a key range, which makes RocksDB compact their files
 that hold only deleted blocks do not count towards the size limit.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -11,8 +11,6 @@ transaction until `commit` stores the checkpoint that matches them, so a crash l
 A copy travels as a stream of msgpack records: the format, `[key, compressed value]` for each row, and nil.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """Find the damage in an event store, and the unbroken run of blocks after it that a backup can use."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed

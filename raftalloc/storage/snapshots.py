@@ -17,8 +17,6 @@ stored bytes, so accidental damage is still told apart from tampering.
 Snapshots are synced after each megabyte, so that Raft syncs do not queue behind large writes.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

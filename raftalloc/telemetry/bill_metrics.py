@@ -7,8 +7,6 @@ The label `team` is the top-level quota, and `quota` the one that made the calls
 price changes the cost.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily

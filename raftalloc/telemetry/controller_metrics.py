@@ -1,7 +1,5 @@
 """The Kubernetes controller's Prometheus metrics, computed from one sample per scrape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

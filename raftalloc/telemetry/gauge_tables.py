@@ -5,8 +5,6 @@ objects, so a table is cut off at `ROWS_MAX`: a scrape delays other calls, and e
 memory in Prometheus.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final

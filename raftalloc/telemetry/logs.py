@@ -6,8 +6,6 @@ logged during a request include the fields set by `bind_request` and, if it is t
 `trace_id` and `span_id`.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Mapping, MutableMapping

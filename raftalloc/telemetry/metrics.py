@@ -12,8 +12,6 @@ sees its first occurrence. No label holds an allocation, node or workflow id, an
 appears only if it has a rate limit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Concatenate, Final

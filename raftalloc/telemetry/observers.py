@@ -4,8 +4,6 @@ Errors are logged and counted in `raftalloc_observer_errors_total`, and the repl
 failed delivery ends the watch streams before the affected entry, so clients resume without a gap.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, ParamSpec
 

@@ -1,7 +1,5 @@
 """The proxy's Prometheus metrics, computed from one sample per scrape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ The rows are read directly from the state's arrays, because the views of the API
 as much. The metric reference is generated from the help strings.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections import Counter, deque

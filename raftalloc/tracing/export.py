@@ -4,8 +4,6 @@ A background thread sends the spans from a bounded queue. The SDK's own exit han
 several seconds for an unreachable collector, so it is replaced.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -1,7 +1,5 @@
 """Spans, links and context propagation: the adapter for the OpenTelemetry API."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from time import time_ns
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ Clients and replicas ask for a tracer once, when they are created. With tracing 
 and use their plain classes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

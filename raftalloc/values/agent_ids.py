@@ -1,7 +1,5 @@
 """Derive an agent type from an agent ID alone, before any quota is considered."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The one or two fields by which a report groups its rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

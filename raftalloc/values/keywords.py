@@ -1,7 +1,5 @@
 """Match keywords regardless of case and separators: best_fit, best-fit and BestFit are equal."""
 
-from __future__ import annotations
-
 import re
 from difflib import get_close_matches
 from enum import Enum

@@ -1,7 +1,5 @@
 """Parse resource kind names, such as cpu and api_quota.openai."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 

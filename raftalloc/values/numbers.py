@@ -1,7 +1,5 @@
 """Parse numbers exactly, with either decimal mark and optional thousands separators."""
 
-from __future__ import annotations
-
 import numbers
 import re
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Parse prices such as 0.04, "$0.04" and "0.0000166667/s"."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import Final
 

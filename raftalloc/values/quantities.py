@@ -4,8 +4,6 @@ A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 other
 up to the next one. Demands round down, so that n shares of 1/n fit, unless they are sizes in bytes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Parse and format rates such as "600/min", "10/s", "1000/hour", "10000/day" and "100/5m"."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from fractions import Fraction

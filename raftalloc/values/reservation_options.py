@@ -1,7 +1,5 @@
 """The options of a reservation that need or exclude each other. Clients and the server check them."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Parse node selectors: Kubernetes label selectors, plus `key=a,b` and numeric comparisons."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

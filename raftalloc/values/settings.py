@@ -4,8 +4,6 @@ An exported file must load again, so none of these may accept less than another.
 inclusive, and in the units of the API. Those of quotas are in `api/quota_fields.py`.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

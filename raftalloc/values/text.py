@@ -1,7 +1,5 @@
 """Clean up typed text and quote it in error messages."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _SHOWN_MAX: Final = 60

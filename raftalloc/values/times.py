@@ -4,8 +4,6 @@ Durations may be in Go, Slurm or ISO 8601 syntax: "1h30m", "01:30:00" or "PT1H30
 in ISO 8601 or relative to now. The cluster clock counts milliseconds since the Unix epoch.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

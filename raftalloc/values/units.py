@@ -4,8 +4,6 @@ Byte units are powers of 1024 however they are spelled, as in Slurm and Docker. 
 1024 MiB as 1 GB, so "8GB" must equal 8.
 """
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 from typing import Final

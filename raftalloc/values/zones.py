@@ -1,7 +1,5 @@
 """Time zones, and the bounds of their calendar months and days."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from datetime import UTC, date, datetime, time, timedelta, tzinfo

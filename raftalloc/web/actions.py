@@ -1,7 +1,5 @@
 """The writes that the page can make. The cluster checks the user's permission for each."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, reservations_pb2, throttle_pb2

@@ -1,7 +1,5 @@
 """Validate the JSON arguments that the page sends."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The static files that ship in the package."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

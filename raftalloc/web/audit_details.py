@@ -1,7 +1,5 @@
 """Convert the values of an audit record to display units, for its dialog."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING, Any, Final

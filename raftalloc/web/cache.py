@@ -1,7 +1,5 @@
 """Share query results among one user's open pages, and bound the load that polling causes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The cost report for a length of time, a month or a range of dates, and its export."""
 
-from __future__ import annotations
-
 from datetime import date, datetime, time, timedelta
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo

@@ -4,8 +4,6 @@ On confirmation the page sends the typed text again, so that a duration counts f
 sends the preview that it showed. If the text now has another effect, nothing is done.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Encode results and errors as JSON for the page, and exports as CSV."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

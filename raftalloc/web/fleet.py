@@ -1,7 +1,5 @@
 """The fleet and replica queries, which combine several calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The analytics and audit queries. Each covers the `last_ms` milliseconds up to now."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import audit_pb2

@@ -1,7 +1,5 @@
 """The reads that the page can poll. Most pass their arguments on to one RPC."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -4,8 +4,6 @@ The form is a flat table of texts, keyed like `weight` or `limits/cpu`. The page
 texts that changed, so the other settings are kept.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The queries about pending and hypothetical requests."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import TYPE_CHECKING, Final

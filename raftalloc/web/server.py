@@ -11,8 +11,6 @@ The page sends its session ID in the Authorization header. A cookie would also b
 other port of the host. The cluster's errors are part of a 200 response, as `{"error": ...}`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from contextlib import asynccontextmanager

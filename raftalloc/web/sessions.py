@@ -1,7 +1,5 @@
 """Sign users in, and keep each credential's client and cache apart from all others."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -1,7 +1,5 @@
 """The query about billed API use: totals and time series by caller, provider or model."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """End all the work of one workflow that the user can see."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

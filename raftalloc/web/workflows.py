@@ -4,8 +4,6 @@ Allocations come from the rollups. The event log adds preemption notices, operat
 requests that never started.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The list of generated files, with their contents."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final
 

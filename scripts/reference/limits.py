@@ -1,7 +1,5 @@
 """The table of limits, with each value taken from the constant that enforces it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api import multiplex as multiplex_api

@@ -1,7 +1,5 @@
 """Format text as Markdown."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The reference page of metrics, from collectors with placeholder values."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Final
 

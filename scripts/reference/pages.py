@@ -1,7 +1,5 @@
 """The reference pages of commands, configuration, events, errors and RPCs."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

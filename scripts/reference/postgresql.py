@@ -1,7 +1,5 @@
 """The reference page of the exported PostgreSQL tables, from their commented definitions."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The Python reference, from the signatures and Google-style docstrings of the public names."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import importlib
@@ -9,6 +7,7 @@ import inspect
 import pkgutil
 import re
 import textwrap
+from annotationlib import Format
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -78,7 +77,7 @@ def format_parameters(signature: inspect.Signature) -> list[str]:
 
 def signature_block(name: str, member: Any) -> str:
     """Return the signature of a function or constructor as a code block."""
-    signature = inspect.signature(member)
+    signature = inspect.signature(member, annotation_format=Format.STRING)
     is_async = inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member)
     head = f"{'async ' * is_async}def {name}"
     result = f" -> {format_annotation(signature.return_annotation)}"
@@ -146,7 +145,8 @@ def is_property(member: object) -> bool:
 def result_annotation(member: Any) -> str:
     """Return the result type of a method or property as source text."""
     function = getattr(member, "fget", None) or getattr(member, "func", member)
-    return str(format_annotation(inspect.signature(function).return_annotation))
+    signature = inspect.signature(function, annotation_format=Format.STRING)
+    return str(format_annotation(signature.return_annotation))
 
 
 def summary_of(member: object) -> str:

@@ -4,8 +4,6 @@ The pages link to files outside docs/, such as the protos and examples, so that 
 The site is therefore built from a staged copy that has the repository's layout and only the linked files.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Files that stand in for /proc and /sys."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

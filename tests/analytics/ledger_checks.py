@@ -1,7 +1,5 @@
 """Check the reference ledger against the state, and reports against that ledger."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raftalloc.analytics.ledger import GROUPINGS, IDLE, KIND, NODE, OUT_OF_SERVICE, RESERVED, USED

@@ -1,7 +1,5 @@
 """Random logs for comparing reports with their models."""
 
-from __future__ import annotations
-
 import functools
 
 from tests.core.support.walk import Walk

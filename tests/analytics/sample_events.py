@@ -1,7 +1,5 @@
 """Short constructors for the events of allocations."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import LOW
 from raftalloc.core.model.events import (
     DURATION_ENDED,

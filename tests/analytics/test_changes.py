@@ -1,7 +1,5 @@
 """Allocation events become usage changes."""
 
-from __future__ import annotations
-
 from raftalloc.analytics.changes import UsageChange, UsageStream
 from raftalloc.core.model.events import NodeRemoved, Resized
 from tests.analytics.sample_events import ended, granted

@@ -1,7 +1,5 @@
 """Dominant shares over time, and Jain's index of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.analytics.fairness import MILLION, DominantShares, jain_ppm

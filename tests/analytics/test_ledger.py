@@ -1,7 +1,5 @@
 """The ledger assigns every unit-millisecond of capacity to exactly one account."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

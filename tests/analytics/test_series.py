@@ -1,7 +1,5 @@
 """Time series with a bounded number of steps."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

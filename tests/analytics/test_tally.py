@@ -1,7 +1,5 @@
 """Counting grants, ends and rejections from events."""
 
-from __future__ import annotations
-
 from raftalloc.analytics.tally import Tally
 from raftalloc.core.model.commands import HIGH, LOW
 from raftalloc.core.model.events import (

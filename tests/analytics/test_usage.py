@@ -1,7 +1,5 @@
 """Fleet utilization: means, peaks and time series."""
 
-from __future__ import annotations
-
 from raftalloc.analytics.usage import Usage
 
 CAPACITY = (("cpu", 4000), ("memory", 1024))

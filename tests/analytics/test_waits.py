@@ -1,7 +1,5 @@
 """Histograms of wait times by priority."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The committed generated code matches the protos."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A log in memory with its audit trail, and optionally an archive."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Fixtures that run commands in process, against scripted responses or an embedded replica."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Parsing of command-line values, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

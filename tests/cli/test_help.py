@@ -1,7 +1,5 @@
 """Every command has help that reads well at 80 columns, and takes --json."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Behaviour that all commands share: exit codes, errors, endpoints and completion."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

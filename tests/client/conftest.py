@@ -1,7 +1,5 @@
 """Fake gRPC replicas with handlers that each test supplies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

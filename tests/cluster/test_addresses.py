@@ -1,7 +1,5 @@
 """Real replicas with host names, behind forwarded ports and a load balancer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import urllib.error

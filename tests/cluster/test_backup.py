@@ -1,7 +1,5 @@
 """Back up a running cluster and restore it into a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Log compaction and snapshot transfer on three real replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A diverged replica is detected, stops serving and can be rebuilt."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import signal

@@ -1,7 +1,5 @@
 """Real replicas with certificates in cert-manager's layout: RSA, an intermediate and no CA key."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Local replica processes: failover under load, restarts and start-up errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

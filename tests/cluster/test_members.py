@@ -1,7 +1,5 @@
 """Membership changes and leadership transfer on real replicas under load."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A reserved port stays available to its server, before the first start and across restarts."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

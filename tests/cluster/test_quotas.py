@@ -1,7 +1,5 @@
 """Delegated budgets and configured limits across failovers and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

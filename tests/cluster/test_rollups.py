@@ -1,7 +1,5 @@
 """Usage that is older than the event log survives a restore and the replacement of a replica."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.cli.commands.cluster.live_backup import back_up_cluster

@@ -1,7 +1,5 @@
 """Mutual TLS on real replicas: authentication, forwarded principals and certificate rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import aclosing

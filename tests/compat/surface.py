@@ -4,8 +4,6 @@ The files in golden/ hold the output of these functions at release 0.1.0, and go
 regenerate them: a difference means that existing data, a mixed-version cluster or a user's program would break.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 from base64 import b64decode

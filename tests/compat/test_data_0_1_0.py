@@ -1,7 +1,5 @@
 """A data directory and a backup written by release 0.1.0 open without loss and accept new writes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data of any release moves to the newest rules without a command, unless they are held."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

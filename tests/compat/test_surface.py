@@ -1,7 +1,5 @@
 """Compare this build with values recorded from the releases. Additions pass; renames and reordering fail."""
 
-from __future__ import annotations
-
 import re
 from pkgutil import resolve_name
 

@@ -1,7 +1,5 @@
 """Quotas, policies, nodes and providers in a configuration file, and their effect."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import asynccontextmanager

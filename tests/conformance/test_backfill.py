@@ -5,8 +5,6 @@ The top pending job needs five nodes including lx05, so it reserves lx05 and fou
 three nodes and would run past that start, so it may use only lx[06-08].
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands

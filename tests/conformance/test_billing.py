@@ -1,7 +1,5 @@
 """Billing compared with the examples in Slurm's tres.shtml and reservations.shtml."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.analytics.ledger import RESERVED

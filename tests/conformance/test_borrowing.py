@@ -4,8 +4,6 @@ The cases are from TestDominantResourceShare in pkg/cache/scheduler/fair_sharing
 fractions, rounded up to thousandths here to match Kueue.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.fairshare.borrowers import BorrowingOverlay

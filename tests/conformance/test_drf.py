@@ -7,8 +7,6 @@ incomes).
 Mesos, src/tests/sorter_tests.cpp (DRFSorter). Mesos breaks ties by name; raftalloc breaks them by arrival.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -4,8 +4,6 @@ Both examples of how a naive tree fails are from Volcano's docs/design/hdrf.md, 
 al., "Hierarchical Scheduling for Diverse Datacenter Workloads" (SoCC'13).
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -7,8 +7,6 @@ Aggregate limits apply at every level, like Slurm's `Grp*` limits.
 Slurm's LimitFactor 2 turns a limit of 30 into 60. Limits here are never scaled; a nearer quota sets 60 instead.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quotas.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import allocate, node

@@ -5,8 +5,6 @@ differs in the five-client cases. HTCondor's group quotas scale down proportiona
 never up.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -15,8 +15,6 @@ weights, or 82% with weights of 4:1. YuniKorn's weights are configured; ours fol
 the fleet.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

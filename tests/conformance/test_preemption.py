@@ -16,8 +16,6 @@ kueue#14543: a victim evicts its preemptor, despite the proof sketch in keps/171
 happen here because victims have strictly lower priority.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands

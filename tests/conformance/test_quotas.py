@@ -10,8 +10,6 @@ A cohort's root corresponds to a root with a nominal quota (0 if the teams own e
 borrowing limit of 0.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

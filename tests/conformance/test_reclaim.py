@@ -8,8 +8,6 @@ similar case found by search.
 yunikorn-site: docs/user_guide/preemption.md and quota_preemption.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -17,8 +17,6 @@ Slurm, priority_multifactor.shtml: partition weights of 20 and 10 are normalized
 weights likewise matter only as ratios.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -6,8 +6,6 @@ Slurm: figure 3 of doc/html/classic_fair_share.shtml, and trees constructed for 
 has no numeric example. Ties follow that page, although Slurm's code does not.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The work for one grant is bounded. It is counted, not timed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

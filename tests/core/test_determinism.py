@@ -1,7 +1,5 @@
 """A log gives the same results in any process, under any hash seed and from any snapshot."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

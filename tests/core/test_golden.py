@@ -4,8 +4,6 @@ Format 0 is frozen, so use `--rewrite` only after appending a record or field. T
 `golden/older` never change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """The invariant checker reports each kind of corrupted state."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import pytest

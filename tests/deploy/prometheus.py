@@ -1,7 +1,5 @@
 """Run a real Prometheus, and check dashboards against it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """The shipped monitoring files."""
 
-from __future__ import annotations
-
 import yaml
 
 from scripts.reference import ROOT

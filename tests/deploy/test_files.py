@@ -1,7 +1,5 @@
 """The alerts and dashboards in deploy/ are valid, current, tested and documented."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A real Prometheus scrapes three replicas, answers every dashboard query and raises alerts."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Fixtures that create managers for an embedded replica or a three-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The fleet and request helpers shared by the manager tests."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Checks of usage reports."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Addresses of members that join later."""
 
-from __future__ import annotations
-
 from raftalloc.raft.config import check_addresses
 from raftalloc.raft.membership import add_learner, parse_address
 from raftalloc.runtime.ports import RaftMember

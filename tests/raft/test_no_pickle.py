@@ -1,7 +1,5 @@
 """Neither raftalloc nor pysyncobj pickles or unpickles network data."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 from pathlib import Path

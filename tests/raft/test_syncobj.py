@@ -1,7 +1,5 @@
 """The `Replica` interface on an in-memory network: proposals, reads, failover and configuration."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Fixtures for synthetic trace and fleet files."""
 
-from __future__ import annotations
-
 import pytest
 
 HEADER = (

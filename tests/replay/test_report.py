@@ -1,7 +1,5 @@
 """The replay report and its SVG chart."""
 
-from __future__ import annotations
-
 import json
 import xml.etree.ElementTree as ET
 from typing import Any

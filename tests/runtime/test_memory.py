@@ -1,7 +1,5 @@
 """Process memory tuning."""
 
-from __future__ import annotations
-
 import gc
 import mmap
 import subprocess

@@ -1,7 +1,5 @@
 """The production implementations of the disk, network, process, clock and random ports."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

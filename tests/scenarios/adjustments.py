@@ -1,7 +1,5 @@
 """Parse and format quota adjustment rules in scenarios."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.client.model.adjustments import format_adjustment, parse_adjustment

@@ -36,8 +36,6 @@ A quota's KIND can be a sum, such as `disk.*`. `call` asks a rate limit to admit
 Any command takes `session=LABEL sequence=N` or `key=TEXT`, and `principal=NAME`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, fields
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Run scenario files on the harness. As a program, print each scenario's digests."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Certificates as other tools issue them: intermediates, other key types and empty subjects."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """In-memory TLS channels, and reloading of their files."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A replica's files are validated as the handshakes do, at startup and on reload."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Fixtures for the server tests."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Invalid input gets an error with a field and a remedy, changes nothing and is cheap to reject."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Forwarding, reads and failover on three in-process replicas with real gRPC servers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A leader that diverges steps down permanently, and the cluster keeps serving."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

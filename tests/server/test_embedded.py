@@ -1,7 +1,5 @@
 """The RPCs of an embedded replica with a real data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

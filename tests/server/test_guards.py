@@ -3,8 +3,6 @@
 tests/guards.md lists these tests with those of the other guards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from pathlib import Path

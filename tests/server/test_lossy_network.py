@@ -1,7 +1,5 @@
 """With connections dropped at random, the outcomes that callers see agree with the log."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING

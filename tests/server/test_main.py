@@ -1,7 +1,5 @@
 """Startup, startup errors and shutdown of `raftallocd`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

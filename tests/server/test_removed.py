@@ -1,7 +1,5 @@
 """A removed replica that is still running reports its removal and serves no calls."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Restore rejects inconsistent backups and non-empty target directories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Raising the rules version needs the support of every replica, and stops builds that lack it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

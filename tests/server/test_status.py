@@ -1,7 +1,5 @@
 """Conversion of errors and rejections to gRPC statuses."""
 
-from __future__ import annotations
-
 import pytest
 from grpc import StatusCode
 

@@ -1,7 +1,5 @@
 """Field validation does not retain oversized input."""
 
-from __future__ import annotations
-
 from raftalloc.server import validation
 
 

@@ -1,7 +1,5 @@
 """Complete replicas, from commands to stored events, on an in-memory network."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A backup is a single file, which is rejected unless it is complete and intact."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The identity, creation and locking of a data directory."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

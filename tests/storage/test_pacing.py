@@ -1,7 +1,5 @@
 """Large writes are synced in parts, so that they do not delay the Raft log's syncs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Failures and backpressure in the event store process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

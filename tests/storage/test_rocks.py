@@ -1,7 +1,5 @@
 """The RocksDB store with torn writes, flipped bits and concurrent opens."""
 
-from __future__ import annotations
-
 import shutil
 from typing import TYPE_CHECKING
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Retention by size on RocksDB, where deleted blocks stay on disk until a compaction."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """An incomplete or damaged snapshot is ignored in favour of the previous one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The contract of every event store: in memory, in RocksDB and in a child process."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Protocol
 

@@ -1,7 +1,5 @@
 """The gauges of a running replica have the right values and a bounded number of series."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A loopback OTLP receiver, and queries on the spans that it has received."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Three real replicas, configured by OTEL_* variables, export whole traces to an OTLP receiver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

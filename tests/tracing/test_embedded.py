@@ -1,7 +1,5 @@
 """Spans of the managers and an embedded replica, under the application's tracer provider."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

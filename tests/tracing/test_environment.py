@@ -1,7 +1,5 @@
 """A process configured by OTEL_* variables: off by default, flushed at exit, never held up."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

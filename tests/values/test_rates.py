@@ -1,7 +1,5 @@
 """Rates with a period, alone and as resource amounts and quota limits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Chromium visits every page and takes every action, against three real replicas."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

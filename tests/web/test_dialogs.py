@@ -1,7 +1,5 @@
 """The dialogs that end work or create a quota, in a browser whose zone is not UTC."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The Drain and Maintenance dialogs do what they previewed, in a browser whose zone is not UTC."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import UTC, datetime

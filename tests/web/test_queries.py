@@ -1,7 +1,5 @@
 """The queries that do more than pass an RPC on, against an embedded replica."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

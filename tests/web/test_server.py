@@ -1,7 +1,5 @@
 """The UI server's checks, sign-in and cache, with a stand-in for the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

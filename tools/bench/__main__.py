@@ -1,7 +1,5 @@
 """The entry point of `scripts/bench`. It reports measurements; none of them is a timed test."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """Collect benchmark results, and report their medians and the ratios within one run."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from dataclasses import dataclass, field

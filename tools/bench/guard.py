@@ -8,8 +8,6 @@ a reference workload in the same run, taking the best of several tries. Both are
 After a change that justifies its cost, update the baselines with `python -m tools.bench.guard`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The hot paths of a grant and its release, without network or disk. Used by `guard`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 

@@ -5,8 +5,6 @@ times and adds each value to `context.figures`. The command handles arguments, s
 report.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

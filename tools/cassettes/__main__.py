@@ -5,8 +5,6 @@ gives the recorded response. Then compares the bill in the event log with that o
 the budget's spending with the cost report. Exits with 1 if under 99% agree, or the totals differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

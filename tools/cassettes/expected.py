@@ -1,7 +1,5 @@
 """Work out a recording's bill with genai-prices alone, sharing no code with the proxy."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

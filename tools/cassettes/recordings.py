@@ -1,7 +1,5 @@
 """Read the model calls in a directory of VCR cassettes, as pydantic-ai's tests record them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

@@ -3,8 +3,6 @@
 It exits with 1 on a violation, and then keeps the run's data; with 6 if this machine cannot run it; with 130 on Ctrl-C.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

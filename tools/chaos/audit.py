@@ -1,7 +1,5 @@
 """The end of a run: collect each replica's log, digests and rollups, and check the history."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

@@ -1,7 +1,5 @@
 """Makes the workload's calls, and records each outcome before the caller can act on it."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final

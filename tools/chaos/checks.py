@@ -31,8 +31,6 @@ The checks, with the planted bugs that must fail them:
 - `error`: No call fails in a way that a fault cannot explain, such as a denial of a permitted request.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, deque
 from dataclasses import asdict, dataclass, replace

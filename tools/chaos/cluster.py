@@ -1,7 +1,5 @@
 """The replicas of a chaos run, each with its own host, software version, clock and key setting."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

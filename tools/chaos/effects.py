@@ -1,7 +1,5 @@
 """The effect that an acknowledged write promises, and the effect that an event records, in comparable form."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.core.model import events as ev

@@ -4,8 +4,6 @@
 The few protobuf messages are encoded by hand, to avoid generating etcd's API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

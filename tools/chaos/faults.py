@@ -27,8 +27,6 @@ slow-disk, which must end no lease that is being renewed. During slow-disk, a ge
 must admit every call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 In every table, `floor` is the highest log index that any client had seen when the call began.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final

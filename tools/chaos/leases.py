@@ -1,7 +1,5 @@
 """Check that a stall ends no lease that is being renewed, and that an abandoned one still expires."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Check that a slow cluster admits every call under a generous rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ Each host gets a TUN device. An impaired direction is routed through it to a rel
 delivers it late. Other traffic stays in the kernel. TCP sees real loss, reordering and half-open connections.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import itertools

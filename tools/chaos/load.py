@@ -1,7 +1,5 @@
 """Agents that run the demo's jobs through the public client, and the probes that measure downtime."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import TYPE_CHECKING, Any, Final

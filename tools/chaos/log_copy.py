@@ -1,7 +1,5 @@
 """Copies the event log into the history, and compares each replica's stored log with the copy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

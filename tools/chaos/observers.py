@@ -1,7 +1,5 @@
 """Readers and watchers, whose observations the checker compares with the log."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The settings of a chaos run, and the order of its faults."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

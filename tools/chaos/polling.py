@@ -1,7 +1,5 @@
 """Retry a check until it passes, because replicas and watches lag."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Final

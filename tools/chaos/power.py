@@ -1,7 +1,5 @@
 """Simulate power loss by shutting down a loop-mounted ext4 file system without flushing. Needs root."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

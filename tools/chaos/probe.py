@@ -1,7 +1,5 @@
 """Measure a write outage by sending small writes until one is acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final

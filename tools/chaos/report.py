@@ -1,7 +1,5 @@
 """The results of a run. docs/internals/chaos.md defines the figures."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """A run: real replicas under the workload, and one fault after another, each ended before the next begins."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

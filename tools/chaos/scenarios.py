@@ -3,8 +3,6 @@
 A scenario ends early if a call is rejected or fails, so everything that it creates expires or is harmless.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -7,8 +7,6 @@ percentile of latency. Disk use per million grants is the growth of the event st
 quarter, and of the rollups in the whole run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

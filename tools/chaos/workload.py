@@ -13,8 +13,6 @@
 Every scenario must complete at least once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

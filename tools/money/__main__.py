@@ -1,7 +1,5 @@
 """Compare budgets, reports and simulations with an independent ledger, over random work and prices."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import traceback

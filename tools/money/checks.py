@@ -1,7 +1,5 @@
 """Compare budgets, reports and simulations with the ledger."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from fractions import Fraction

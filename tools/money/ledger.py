@@ -1,7 +1,5 @@
 """Work out costs and budget balances in exact fractions, without any of the product's code."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import datetime, time, timedelta

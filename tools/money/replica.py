@@ -3,8 +3,6 @@
 Raft and the timeouts keep real time, so skipping a day costs nothing but the timers that fire in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Run one seed's mix of jobs, calls, prices, quotas, budgets, zones and restarts, and record it in the ledger."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from fractions import Fraction

@@ -4,8 +4,6 @@ It exits with 1 if a seed has a violation, and prints the command that replays i
 or `--table`, it exits with 1 if a mutant is not caught.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import functools

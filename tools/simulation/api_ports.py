@@ -1,7 +1,5 @@
 """Run the production probes against simulated API ports, whose addresses are the replica IDs."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ All tasks and timers of a process run in its `contextvars` context, which select
 pysyncobj reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from typing import TYPE_CHECKING, Any

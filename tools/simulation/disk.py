@@ -4,8 +4,6 @@ File contents and directory entries each have a cached version, which survives a
 a durable version, which survives power loss. Sector writes are atomic.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

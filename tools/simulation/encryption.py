@@ -1,7 +1,5 @@
 """Encryption at rest in a third of the seeds. Each replica there has its own key, or none."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.security.keyring import KEY_BYTES, NO_ENCRYPTION, Key, Keyring

@@ -3,8 +3,6 @@
 It does no I/O. Callbacks that are due together run in scheduling order, so runs are deterministic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

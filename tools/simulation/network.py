@@ -5,8 +5,6 @@ notifies both ends, and a partition delays them until it heals. In datagram mode
 silently lost, duplicated or reordered.
 """
 
-from __future__ import annotations
-
 import contextvars
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A simulated replica: the production intake loop, engine, proposer, ticker and Raft on simulated ports."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from functools import partial

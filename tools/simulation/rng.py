@@ -1,7 +1,5 @@
 """Seeded random streams, one per purpose, so that extra draws in one do not shift the others."""
 
-from __future__ import annotations
-
 import random  # noqa: TID251 - the seeded source behind every port of the simulation
 
 

@@ -1,7 +1,5 @@
 """Run one seed, with the process-wide patches that a simulation needs."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import signal

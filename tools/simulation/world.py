@@ -1,7 +1,5 @@
 """One simulated run: a cluster, its clients, the injected faults and the oracles."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

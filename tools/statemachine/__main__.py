@@ -1,7 +1,5 @@
 """Run random commands on the state machine, beside a twin that is restored from snapshots."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

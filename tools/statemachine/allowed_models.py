@@ -1,7 +1,5 @@
 """Check each call against the lists of allowed models, from the stored settings alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 

@@ -3,8 +3,6 @@
 Work with a duration never overspends. Open-ended work does so by at most what it uses after its notice.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

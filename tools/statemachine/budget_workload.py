@@ -1,7 +1,5 @@
 """Press on budgets that never change, so that the ledger can tell that none is overspent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftalloc.core import machine

@@ -1,7 +1,5 @@
 """Check that each grant holds the GPU memory that was requested, from commands and events alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import product

@@ -1,7 +1,5 @@
 """Check the victim searches that wait for a change against one that polls."""
 
-from __future__ import annotations
-
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS
 from raftalloc.core.preemption.planner import find_plan
 from raftalloc.core.preemption.policy import modes

@@ -1,7 +1,5 @@
 """Check that no plan keeps idle capacity for a request that only a quota stops."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core.model.commands import NO_BACKFILL

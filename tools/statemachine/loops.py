@@ -1,7 +1,5 @@
 """Detect, from events alone, work that is granted only to be preempted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftalloc.core.machine import SETTLED

@@ -1,7 +1,5 @@
 """Check that no grant passes a limit on a GPU model, counting the cards without the core's help."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core.model import events

@@ -1,7 +1,5 @@
 """Check that no caller loses its quota or calls past the token budgets, from the stored settings alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core.model.cluster.access import RoleBound, RoleUnbound

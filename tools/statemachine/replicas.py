@@ -1,7 +1,5 @@
 """Apply entries to a replica that never stops, and to a twin that keeps restarting."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import zip_longest

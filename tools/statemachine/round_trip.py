@@ -3,8 +3,6 @@
 The stored records are compared whole, so a field that the API or the file lacks is a difference.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

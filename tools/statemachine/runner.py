@@ -1,7 +1,5 @@
 """Run seeds in one process or several, each with a limit on its CPU time."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import time

@@ -1,7 +1,5 @@
 """Serve the set-up RPCs from a bare state, with the real servicers but no log, clock or network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Check that no entry passes a limit such as `disk.*`, adding up by name without the core's sum columns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from raftalloc.core.model import commands, events

@@ -4,8 +4,6 @@ A fault that needs four rare options in one request almost never shows if every 
 at its usual frequency. A seed therefore omits some commands and options and favours others.
 """
 
-from __future__ import annotations
-
 from tools.simulation.rng import RandomSource
 
 OMITTED, USUAL, FAVOURED = 0, 1, 8

@@ -4,8 +4,6 @@ Each seed has its own time scale and its own mix of commands and options (see `s
 within what the API accepts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

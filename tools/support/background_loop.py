@@ -1,7 +1,5 @@
 """An event loop on its own thread, for tests whose own thread must block."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import contextmanager

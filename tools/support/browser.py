@@ -1,7 +1,5 @@
 """Start `raftalloc ui` and Chromium, for the browser tests and the benchmark."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

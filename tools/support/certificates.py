@@ -1,7 +1,5 @@
 """A certificate authority for tests, which writes its files to a directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

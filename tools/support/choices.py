@@ -1,7 +1,5 @@
 """Sources of random choices: Hypothesis, which shrinks failures, or a seed, which replays quickly."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, Protocol, TypeVar

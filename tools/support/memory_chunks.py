@@ -1,7 +1,5 @@
 """Rollup storage for simulations and tests."""
 
-from __future__ import annotations
-
 from raftalloc.analytics.rollups.chunks import Key
 
 

@@ -1,7 +1,5 @@
 """An in-memory event store for tests and simulation."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Read the metrics of a replica that runs as a process."""
 
-from __future__ import annotations
-
 import urllib.request
 from typing import TYPE_CHECKING
 

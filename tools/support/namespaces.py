@@ -4,8 +4,6 @@ The namespaces are anonymous: only this process's descriptors and the processes 
 runs therefore cannot collide, and no interface, route or file changes outside them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

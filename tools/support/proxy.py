@@ -1,7 +1,5 @@
 """Run `raftalloc proxy` as a process, for a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The random tester and the scenarios use it to build the logs that earlier releases could write.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

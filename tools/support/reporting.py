@@ -1,7 +1,5 @@
 """Output of the tools: progress lines on stderr, and a JSON report."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

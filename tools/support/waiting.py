@@ -3,8 +3,6 @@
 The timeouts are generous, so that they detect hangs and tolerate a busy machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

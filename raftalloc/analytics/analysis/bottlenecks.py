@@ -1,7 +1,5 @@
 """Rank the causes of waiting and rejections."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Say whose budget blocked work: a quota's, or that of the workflows in it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -3,8 +3,6 @@
 It has the blocked requests with their causes, the hourly peaks of demand, and the fleet in service.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property

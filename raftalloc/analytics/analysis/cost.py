@@ -1,7 +1,5 @@
 """Price usage with the stored price list, and find the largest savings."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Compare requested with used resources, and measure the capacity that did no useful work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Forecast each kind's demand, and when capacity and budgets run out."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict

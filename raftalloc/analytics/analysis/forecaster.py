@@ -12,8 +12,6 @@ Every value for an origin depends only on earlier hours. One pass therefore give
 refitting at each origin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Query the rollups for one analysis, and record the period and caveats of its answer."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy

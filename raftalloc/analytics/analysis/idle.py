@@ -1,7 +1,5 @@
 """List the cost of idle capacity, whether or not its removal is advised."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Price usage by quota and model for the exports, exactly as the cost report does."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Find how much of a limit was unused while it held requests back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

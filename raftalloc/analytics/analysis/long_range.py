@@ -5,8 +5,6 @@ and one level shift, so that a single step is not taken for growth. An informati
 the terms, and a slope that noise could explain is dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The longest wait in each step, including the requests that were not granted in it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -6,8 +6,6 @@ both had room for a request. A short history is checked for that grant by grant.
 change in the ratios of the weights is taken to reverse some rank.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Find what quotas have spent in a span of time, in the unit-seconds of a budget."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

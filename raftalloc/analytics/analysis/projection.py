@@ -5,8 +5,6 @@ a balance depends on sums, and the median of sparse calls is 0. Present spending
 pattern when it is far above the busiest recent hour. Rates are in canonical units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Suggest the change that relieves a bottleneck, sized from the requests that it blocked."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

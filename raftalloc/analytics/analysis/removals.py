@@ -5,8 +5,6 @@ the peak however the work was placed. No node is spare while a shortage or the f
 or if its removal would repack work that has no room to spare.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A share is a fraction of the fleet's total, so removing unused nodes can put ano
 matters even across pools, because a request gets its planned start when another overtakes it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, product

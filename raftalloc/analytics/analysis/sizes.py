@@ -4,8 +4,6 @@ A job that gets too little CPU only slows down, so CPU follows a percentile. Too
 kind can kill it, so those follow the highest peak.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping

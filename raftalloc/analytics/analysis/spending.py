@@ -1,7 +1,5 @@
 """Read past spending from the rollups: in the units of budgets."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cache, partial

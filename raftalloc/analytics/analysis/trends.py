@@ -1,7 +1,5 @@
 """Time series of capacity, demand and request outcomes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

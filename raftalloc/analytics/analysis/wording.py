@@ -1,7 +1,5 @@
 """Describe amounts, nodes and the causes of waiting."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Count the self-contained events: rejections, API calls and holders' use reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, assert_never
 

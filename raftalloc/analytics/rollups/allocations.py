@@ -3,8 +3,6 @@
 Events of one allocation always come in that order, so a batch is applied type by type.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

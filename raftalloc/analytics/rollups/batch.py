@@ -4,8 +4,6 @@ A block can hold one event or thousands. Its packed columns are only set aside, 
 decoded for all blocks at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import MISSING
 from itertools import chain

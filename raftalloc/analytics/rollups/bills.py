@@ -3,8 +3,6 @@
 Before rules version 3 only the rate limits' charge was recorded, and it stands in as an estimate.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The rollups stay exact at these times after the finer tiers have expired, so a bill never changes with age.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

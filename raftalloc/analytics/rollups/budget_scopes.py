@@ -3,8 +3,6 @@
 Events record only the quota and the kind. The rollups add a scope to that name, as rate limits have.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.events import Refused

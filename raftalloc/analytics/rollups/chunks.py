@@ -9,8 +9,6 @@ offset in time. These give the integral up to any later time. Idle capacity is n
 what the other accounts leave.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 

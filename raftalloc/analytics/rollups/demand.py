@@ -1,7 +1,5 @@
 """Fold the queue: pending demand, and the time and timeouts that each blocker causes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Collect facts: timed changes to a level, or additions to a count, with a value in each dimension."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final

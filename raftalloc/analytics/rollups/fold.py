@@ -4,8 +4,6 @@ Rare events are applied one by one as they arrive. Grants, renewals and ends are
 when the minute ends, the batch is full, a label changes or a query needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final, get_args

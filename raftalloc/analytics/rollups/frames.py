@@ -4,8 +4,6 @@ Numbers are int64 while they safely fit, and Python integers otherwise: a legal 
 hours already exceeds 64 bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

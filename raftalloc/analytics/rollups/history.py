@@ -14,8 +14,6 @@ So `read_history` builds a page in three passes:
 Rows are ordered, and pages are divided, by the log index of the grant.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace

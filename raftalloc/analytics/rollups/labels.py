@@ -5,8 +5,6 @@ their old labels and added to the new ones. The stored `node_class` includes the
 which a query splits off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A *level*, such as allocated capacity, has a value at every instant, and a query
 in unit-ms. A *count* is added to by events, and a query returns its sum.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

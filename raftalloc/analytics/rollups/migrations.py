@@ -4,8 +4,6 @@ The provider amounts that both have count once, as in `State.supplied_parts`. Th
 capacity without an owner, because budgets charge only the original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import compress
 from typing import Any

@@ -4,8 +4,6 @@ A live allocation carries only its current period. Each change writes the previo
 grow with the number of resizes. Time that no stored period covers is reported as unknown.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate

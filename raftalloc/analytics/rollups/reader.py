@@ -4,8 +4,6 @@ A whole day is one chunk. A day that is cut needs its opening levels, its whole 
 and the single facts of the cut slices. The work therefore depends on the number of groups, and not of grants.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

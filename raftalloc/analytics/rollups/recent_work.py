@@ -1,7 +1,5 @@
 """Learn run times, start intervals and the latest arrivals from the allocation history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

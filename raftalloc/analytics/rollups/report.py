@@ -1,7 +1,5 @@
 """Compute a usage report from the rollups. It has the lines and costs that `Ledger` would give."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Fold the unused capacity of open reservations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from operator import itemgetter

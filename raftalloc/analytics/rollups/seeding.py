@@ -5,8 +5,6 @@ is estimated as the part of the snapshot that predates them. Each event that cou
 the end of an unknown allocation, moves `complete_from_ms` forward. At the snapshot, its exact state takes over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Filter and group stored rows as a query and its caller's scope demand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 

@@ -5,8 +5,6 @@ spans that start in each quarter of an hour, `span_rate` sums the rates, and `sp
 multiplied by its start's offset. The two give the part of the count that lies before any later time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Fold the capacity, state and measured load of nodes and providers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ Their events name no caller, so it is read from the command. The blocker has the
 no calls, which earlier releases can also describe.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Fold the lengths of the waits that no grant records: those that were given up or still last."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sum facts into slices, hours and days, and delete the chunks that exceed the limits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Find the next known end of a job's grant, and when the job must get its signals."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The labels that say whose job an allocation is, and their columns in listings."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import PurePath

@@ -4,8 +4,6 @@ This process stays in the terminal's foreground and forwards signals, so the com
 exactly once. The command takes over the terminal when the kernel stops it for using it.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

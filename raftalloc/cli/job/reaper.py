@@ -5,8 +5,6 @@ its descendant, whatever its group or session. It exits when none is left. It ki
 `raftalloc run` dies, or sends no new timeout within the last one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Find the script that a command runs, without revealing its other arguments."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import PurePath

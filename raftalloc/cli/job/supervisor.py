@@ -1,7 +1,5 @@
 """Keep a job within the life of its allocation."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

@@ -4,8 +4,6 @@ Only one group can be in the foreground, and the kernel stops any other that use
 terminal goes to the group that was last stopped for it, also among parallel steps, as of `make -j`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

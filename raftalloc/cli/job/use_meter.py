@@ -1,7 +1,5 @@
 """Measure a job's CPU, memory and GPU use, report it to the cluster, and act on overuse."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

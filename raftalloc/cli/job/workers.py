@@ -5,8 +5,6 @@ multiprocessing. Any other process may have its own work to save, or its parent 
 A worker that is still starting cannot be recognized yet, so the decision waits until it has started.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections import Counter

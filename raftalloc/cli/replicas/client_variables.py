@@ -1,7 +1,5 @@
 """Keep the TLS variables of a client's shell from configuring the replicas that it starts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

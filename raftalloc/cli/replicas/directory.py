@@ -1,7 +1,5 @@
 """Create and lock a cluster's directory."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Write the configuration of a cluster whose user has listed no replicas."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Find the replicas that are too old to run beside this release."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import RaftallocError

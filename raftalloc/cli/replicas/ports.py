@@ -6,8 +6,6 @@ SO_REUSEADDR can still listen on it. Reservations end with this process. The por
 default ephemeral range, so outgoing connections do not take those of a detached cluster either.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import os

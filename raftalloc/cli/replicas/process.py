@@ -1,7 +1,5 @@
 """Start and signal a process that can outlive this one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Derive the members and the leader from the replicas' statuses."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import RaftallocError

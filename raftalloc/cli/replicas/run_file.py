@@ -1,7 +1,5 @@
 """The record of a started cluster's processes. After a rollback, earlier releases read it too."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

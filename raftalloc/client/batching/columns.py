@@ -4,8 +4,6 @@ Each decoded response equals the one an individual call would return. A form is 
 `AllocateRequest` without its idempotency field; identical requests in a batch share one form.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import count, repeat
 from typing import TYPE_CHECKING, Any, Final, cast

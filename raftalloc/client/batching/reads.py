@@ -4,8 +4,6 @@ A lone call is sent individually. Calls made while `BATCHES_IN_FLIGHT_MAX` RPCs 
 the next batch. A call never joins an RPC already sent, so its result is never older than the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Access control operations that take more than one request message."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import access_pb2

@@ -1,7 +1,5 @@
 """Write an audit export to a file, completely or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -3,8 +3,6 @@
 The CLI, the UI and the set-up file share this warning. It is no error, because a budget needs no rate limit.
 """
 
-from __future__ import annotations
-
 import difflib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Look up the physical cards of granted GPUs. An allocation itself has only device numbers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Run releases to completion, whatever happens to their callers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The outcome of a request, before it becomes a handle."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

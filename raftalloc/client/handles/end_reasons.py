@@ -1,7 +1,5 @@
 """Tell a holder why its allocation or request ended."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.values.text import escape_invisible

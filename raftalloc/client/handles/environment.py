@@ -1,7 +1,5 @@
 """The variables that tell a job what it holds, and a nested `run` whose job it is in."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Final
 

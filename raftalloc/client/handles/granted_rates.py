@@ -1,7 +1,5 @@
 """The rate limiters of one allocation, which follow its migrations and stop when it ends."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Describe the holders that the server names in its replies."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import OrderedDict

@@ -6,8 +6,6 @@ client cannot tell an outage from its own isolation, however, so the holder is w
 has passed since the last successful renewal was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

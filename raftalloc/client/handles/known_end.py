@@ -4,8 +4,6 @@ The end is placed on the loop's clock by the start of a lease, so the machine's 
 It may have been extended or lifted since, so the cluster is asked first, and only silence causes a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 After a lost reply or a pause, the lease may have expired, and another agent may hold the resources.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import time

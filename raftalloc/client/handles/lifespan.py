@@ -3,8 +3,6 @@
 That task does no work: it waits in `receive` for the shutdown, while other tasks serve requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

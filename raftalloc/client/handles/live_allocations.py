@@ -1,7 +1,5 @@
 """List the live allocations in columns, and build messages only for the nodes that a caller reads."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Make one call for each member of a gang or array, in few log entries."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

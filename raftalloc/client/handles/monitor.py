@@ -5,8 +5,6 @@ grants to it and removes its releases, so those cost no further message. Any oth
 the call and the trackers replaces the call. An overloaded replica is polled instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Detect a request that waits for the `with` block or the `raftalloc run` job around it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Find a tenant's only quota for a caller that must name a quota in its request."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Withdraw a queued request, and find the members that it was granted."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2

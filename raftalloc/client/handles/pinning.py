@@ -1,7 +1,5 @@
 """Pin a request to one machine, and explain a rejection that the pin causes."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Pool operations that take more than one plain call."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import pools_pb2, simulation_pb2

@@ -1,7 +1,5 @@
 """React to an allocation's preemption notice or loss, on the application's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -13,8 +13,6 @@ Throttled nodes, and those in pools that are dedicated to other quotas, are neve
 Planning is in the client so that nothing moves unasked, and a new objective needs no server change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Final

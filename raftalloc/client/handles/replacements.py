@@ -1,7 +1,5 @@
 """Find or release the replacements that migrations have given an allocation without its holder knowing."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2

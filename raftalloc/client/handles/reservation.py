@@ -1,7 +1,5 @@
 """The `Reservation` handle returned by `ResourceManager`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2

@@ -1,7 +1,5 @@
 """Catch a handle that is used like a semaphore. Its block releases it, so it can have only one."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

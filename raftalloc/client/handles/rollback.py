@@ -4,8 +4,6 @@ A rollback retries through any outage until its manager closes. It runs on the m
 because the caller's may end first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

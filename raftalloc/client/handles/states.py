@@ -20,8 +20,6 @@ Lost follows a migration too, so that its release finds every allocation, but st
 an original that has ended. Any other pair changes nothing.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from enum import Enum, auto

@@ -11,8 +11,6 @@ can be transferred. If the replacement ends first, the tracker reverts to the or
 The tracker does the I/O. It turns replies and timers into the events of `states`, and takes the actions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

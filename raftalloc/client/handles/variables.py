@@ -1,7 +1,5 @@
 """The environment variables that describe a grant to the programs that use it."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

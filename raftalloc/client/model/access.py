@@ -1,7 +1,5 @@
 """Bearer tokens, as the client creates them."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from typing import Final

@@ -24,8 +24,6 @@ Options:
 - `until`: when the rule expires.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

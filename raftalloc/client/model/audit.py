@@ -1,7 +1,5 @@
 """The results of audit queries and exports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ Amounts may use other time units, such as 600m or 2d. A resource kind may have a
 each with a different period.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, field

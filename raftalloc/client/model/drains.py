@@ -1,7 +1,5 @@
 """Build the request that drains a node, at once or for a maintenance window, and find what it replaces."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.api.v1 import fleet_pb2

@@ -1,7 +1,5 @@
 """The periods of an allocation in the history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING

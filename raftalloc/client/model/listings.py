@@ -1,7 +1,5 @@
 """Nodes and pending requests, in whole units."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

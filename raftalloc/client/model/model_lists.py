@@ -1,7 +1,5 @@
 """Parse and validate a quota's list of allowed models."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Validate user-supplied names: 1 to 256 bytes of UTF-8 without control characters."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.quantities import NAME_BYTES_MAX

@@ -4,8 +4,6 @@ Several changes read an object, modify it and replace it. Sending its unknown fi
 on an older replica, and dropping them would silently reset those settings.
 """
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 
 from raftalloc.api.unparsed import has_unknown_fields

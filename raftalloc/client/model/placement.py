@@ -1,7 +1,5 @@
 """Placement options: pools, tolerations, spread, affinity, gangs and alternatives."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

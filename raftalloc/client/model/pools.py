@@ -1,7 +1,5 @@
 """Pools in whole units and seconds, and changes to their definitions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

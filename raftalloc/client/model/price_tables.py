@@ -7,8 +7,6 @@ token_rates: {openai: {gpt-small: {input_tokens: 0.1}}}
 changes: {2027-02-01: {rates: {cpu: 0.05}}}
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

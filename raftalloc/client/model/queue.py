@@ -1,7 +1,5 @@
 """Queue settings of the Python API and their protobuf conversions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Describe quota settings, and the changes that a request would make to them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, assert_never
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField

@@ -1,7 +1,5 @@
 """Parse quota settings from files, CLI options and Python arguments into API messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

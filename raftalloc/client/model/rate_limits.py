@@ -1,7 +1,5 @@
 """Convert rate limits between Python values and protobuf messages."""
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The words with which an edit removes a cap: `none`, or for one period `none/day`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.values.keywords import find_keyword

@@ -4,8 +4,6 @@ Stateless validation runs here before a request is sent, raising `InvalidRequest
 path. The server repeats the checks because it also serves other clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

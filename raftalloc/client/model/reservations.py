@@ -1,7 +1,5 @@
 """Build and check reservation requests, and describe the windows of a series."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

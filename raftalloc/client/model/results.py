@@ -4,8 +4,6 @@ Per-kind statistics are available by attribute (`usage.cpu.used`) or by key, whi
 require (`usage["api_quota.openai"].used`). A valid kind absent from the response reads as unused.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy

@@ -1,7 +1,5 @@
 """The differences between a set-up file and a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Requests and results for usage and cost reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Context, Decimal

@@ -1,7 +1,5 @@
 """The state of one call across its attempts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final

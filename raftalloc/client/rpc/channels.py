@@ -5,8 +5,6 @@ opened beside the old one, and takes over once it is ready or the old one fails.
 the replica does not trust yet therefore interrupts nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import weakref

@@ -6,8 +6,6 @@ uses a channel only once a plain TCP connection has succeeded. Dials then follow
 of which knows its urgency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Final

@@ -8,8 +8,6 @@ pauses for a random time in proportion, and then keeps to that connection until 
 check alone may be due to DNS or to a single replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

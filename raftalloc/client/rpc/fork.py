@@ -1,7 +1,5 @@
 """Fail at once in a forked child, where inherited threads and gRPC state would hang or crash."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

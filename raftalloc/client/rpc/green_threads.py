@@ -1,7 +1,5 @@
 """Fail at once under gevent, where the client would freeze the whole process."""
 
-from __future__ import annotations
-
 import sys
 
 from raftalloc.errors import InvalidRequest

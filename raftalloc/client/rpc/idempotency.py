@@ -1,7 +1,5 @@
 """Write sequence numbers into requests, and recognize the responses that concern their session."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Randomness that keeps clients from retrying in step."""
 
-from __future__ import annotations
-
 import os
 
 

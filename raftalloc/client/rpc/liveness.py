@@ -16,8 +16,6 @@ connections would turn a short delay into an overload. They query one peer at a 
 they are connecting or the replica is slow, unless a lease would expire meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Send calls that the leader answers only when something happens, and keep them on its connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Unlike with `asyncio.run_coroutine_threadsafe`, a cancelled caller waits for the
 and can undo a result that raced with the cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -4,8 +4,6 @@ They let a running program find its cluster after every configured endpoint has 
 clients of a process that have the same endpoints share them, so a later one finds it too.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 

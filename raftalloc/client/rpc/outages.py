@@ -1,7 +1,5 @@
 """Tell the outage of a known cluster from a wrong address or certificate, and report it to waiting users."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final, Protocol
 

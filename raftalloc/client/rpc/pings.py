@@ -3,8 +3,6 @@
 Any message counts as a sign of life, so a client that renews a lease often enough sends no pings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

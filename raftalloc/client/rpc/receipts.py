@@ -1,7 +1,5 @@
 """Keep what is needed to learn a write's outcome after its caller has stopped waiting."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import copy
 from dataclasses import dataclass

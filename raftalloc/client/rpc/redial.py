@@ -9,8 +9,6 @@ Invariant: the connection changes only from a replica that is not serving to one
 the whole cluster, or a call that is merely long, therefore interrupts nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final

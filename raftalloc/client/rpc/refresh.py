@@ -4,8 +4,6 @@ Replicas announce the members on the call stream, which a client opens when it m
 stream has ended, a client without calls would miss the replacement of every replica that it knows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from typing import TYPE_CHECKING, Final

@@ -14,8 +14,6 @@ A call rides out any outage shorter than its timeout. It fails early if the repl
 they have already been without a leader for longer than that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

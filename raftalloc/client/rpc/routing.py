@@ -9,8 +9,6 @@ is open: behind a load balancer, it may be unreachable.
 The other members take over from an endpoint that has failed or left the cluster, until they fail too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import contextmanager

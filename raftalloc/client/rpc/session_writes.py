@@ -5,8 +5,6 @@ outcome. A write whose session is gone (`KEY_EXPIRED`) therefore moves to a new 
 its attempts can have been applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

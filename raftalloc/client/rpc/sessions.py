@@ -11,8 +11,6 @@ Invariant: the cluster can still return the outcome of every call that has not b
 - Idle sessions are dropped before the cluster can expire them, and only idle ones are closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A retry waits for the leader's retry delay. A call fails at once unless it has t
 next attempt's response, because an attempt that times out leaves the outcome unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Final

@@ -19,8 +19,6 @@ Replicas are upgraded before clients, so the client has no fallbacks. A field or
 does not know is reported by name, with that remedy.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

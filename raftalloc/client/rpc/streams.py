@@ -4,8 +4,6 @@ A failed stream resumes on another replica. It gives up after a full timeout wit
 regardless of the number of reconnects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncGenerator

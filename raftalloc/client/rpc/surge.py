@@ -4,8 +4,6 @@ The other replicas are just as busy. Moving to one costs another TLS handshake, 
 heartbeats, cause elections and make more clients move. So a client leaves only on evidence of a failure.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Use a transport that belongs to a `LoopThread` from another event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Find a bearer token, and check that it can be sent safely."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

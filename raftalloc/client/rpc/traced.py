@@ -1,7 +1,5 @@
 """Client spans for RPCs, and propagation of the caller's trace to the replica."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.tracing.switch import get_tracer

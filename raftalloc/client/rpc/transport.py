@@ -5,8 +5,6 @@ in-process implementation. Both implementations report RPC failures as `raftallo
 exceptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

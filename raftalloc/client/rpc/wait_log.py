@@ -1,7 +1,5 @@
 """The log of long waits, for grants and for permits, with the causes that only this process knows."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Client stub for the Allocator service."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast

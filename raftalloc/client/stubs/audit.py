@@ -1,7 +1,5 @@
 """The stub of the Audit service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import audit_pb2

@@ -1,7 +1,5 @@
 """Base class of the service stubs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """Read a date without a time or zone as a day of the cluster's billing zone."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.values.times import is_bare_date, to_epoch_ms

@@ -3,8 +3,6 @@
 `Client` documents the common arguments (`timeout`, `stale`) and errors.
 """
 
-from __future__ import annotations
-
 from raftalloc.api.v1 import (
     access_pb2,
     admin_pb2,

@@ -1,7 +1,5 @@
 """Client stub for the Notices service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.multiplex import FOLLOWED_SESSIONS_MAX

@@ -1,7 +1,5 @@
 """Tell a manager's own releases from those of other programs. The cluster reports both as `RELEASED`."""
 
-from __future__ import annotations
-
 import weakref
 from dataclasses import dataclass
 

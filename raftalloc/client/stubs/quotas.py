@@ -1,7 +1,5 @@
 """Send edits of one quota to the leader, and read what helps to describe them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2

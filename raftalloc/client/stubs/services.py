@@ -1,7 +1,5 @@
 """Hand-written additions to the generated stubs: paging, watches and calls to one replica."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import (

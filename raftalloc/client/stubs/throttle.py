@@ -1,7 +1,5 @@
 """The stub of the Throttle service."""
 
-from __future__ import annotations
-
 import copy
 import os
 

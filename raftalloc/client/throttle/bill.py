@@ -4,8 +4,6 @@ Every call adds and compares bills, and this takes one operation for all dimensi
 that a subtraction makes negative has its top bit set.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2

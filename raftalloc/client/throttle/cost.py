@@ -1,7 +1,5 @@
 """Arithmetic on costs. Functions that run for every call are unrolled for speed."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2

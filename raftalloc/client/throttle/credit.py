@@ -4,8 +4,6 @@ The limiters of a process share one balance for each budget, so together they st
 bills are cumulative, so the first token request after the outage charges each call once.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import weakref

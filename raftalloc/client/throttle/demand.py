@@ -1,7 +1,5 @@
 """Predict how many tokens a limiter should request ahead."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Run a `LimiterState` on an event loop, for callers on any thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

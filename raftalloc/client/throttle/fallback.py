@@ -1,7 +1,5 @@
 """Local token buckets for a limiter's share of the rate that is set aside for outages."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Collect the outcomes of calls for the shared circuit breaker and adaptive rate."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import Enum

@@ -4,8 +4,6 @@ Every granted token is in stock, in flight or used. A token request renews the f
 third, and the cluster releases the rest. Tokens are therefore given back by forgetting them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

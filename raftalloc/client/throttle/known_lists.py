@@ -1,7 +1,5 @@
 """The lists of allowed models that the cluster last reported for a caller."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

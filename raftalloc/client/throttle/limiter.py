@@ -1,7 +1,5 @@
 """`RateLimiter` and `SyncRateLimiter`, which differ only in how they wait."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

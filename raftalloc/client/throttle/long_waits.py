@@ -1,7 +1,5 @@
 """Log why a call still has no permit, and fail one whose wait cannot end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from concurrent.futures import CancelledError

@@ -1,7 +1,5 @@
 """The client's account of its bill, and of the estimates that budgets hold for it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.throttle_pb2 import CallPricing, DrawResponse, MeterReading

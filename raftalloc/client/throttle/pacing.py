@@ -9,8 +9,6 @@ a quarter of that time, 4 s after its admission, and 1.5 s after its end. An age
 after another thus sends one token request per call.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

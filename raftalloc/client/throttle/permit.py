@@ -1,7 +1,5 @@
 """`Permit`, the right to make one call to a provider."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote

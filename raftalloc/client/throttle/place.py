@@ -10,8 +10,6 @@ tokens for two. With slower replies, faster limiters would take every turn. A li
 Slow replies alone do not start this, since thousands of sleepers would then add to an overload.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final
 

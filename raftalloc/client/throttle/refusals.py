@@ -1,7 +1,5 @@
 """The reasons for which a limiter does not admit a call, and their exceptions."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

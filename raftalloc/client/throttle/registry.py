@@ -1,7 +1,5 @@
 """Create, share and close the rate limiters of one manager."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

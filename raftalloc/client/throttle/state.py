@@ -6,8 +6,6 @@ driver also waits in `AwaitTurn`, and calls `on_wake` when that ends. After each
 that `place` has. Times are seconds on a monotonic clock that keeps running while the machine is suspended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

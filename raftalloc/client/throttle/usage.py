@@ -1,7 +1,5 @@
 """`TokenUsage`, the tokens that a provider bills for one call."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The calls that are waiting in one limiter."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from dataclasses import dataclass

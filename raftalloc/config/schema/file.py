@@ -5,8 +5,6 @@ sections are derived from the dataclasses in `options`. Quota settings and capac
 later, by the parsers that the API uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import partial

@@ -1,7 +1,5 @@
 """The pydantic schema of the set-up sections. It checks shapes; the API's parsers check values."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Annotated, Any, TypeVar
 

@@ -1,7 +1,5 @@
 """The value types and base table of the pydantic schema."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 from pydantic import (

@@ -1,7 +1,5 @@
 """Check commands against the bindings that grant one permission."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Invariants of the access control state and of the counts that its limits use."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Find the tenant of an allocation, pending request or reservation."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftalloc.core import work

@@ -4,8 +4,6 @@ Reserved capacity cannot be preempted, so consecutive windows amount to a standi
 limit applies when a window is booked, which covers series, triggers and concurrent calls alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from raftalloc.core import work

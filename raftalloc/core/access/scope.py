@@ -1,7 +1,5 @@
 """The part of the cluster that a caller may see."""
 
-from __future__ import annotations
-
 from collections.abc import KeysView, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise

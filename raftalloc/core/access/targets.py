@@ -1,7 +1,5 @@
 """The quotas, pools and priorities that a command acts on, for comparison with a binding."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

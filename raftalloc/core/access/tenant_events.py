@@ -3,8 +3,6 @@
 An event type that is not listed here is hidden, so a new one cannot leak by omission.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, get_args

@@ -1,7 +1,5 @@
 """Decide which allocations, quotas, pools and nodes one caller may see."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

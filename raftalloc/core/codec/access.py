@@ -1,7 +1,5 @@
 """The snapshot section for access control: a header and one list of records per table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any

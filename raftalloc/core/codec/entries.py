@@ -12,8 +12,6 @@ Blocks form a hash chain: chain(i) = H(chain(i-1), i, entry, events). Replicas w
 an index have applied the same entries and made the same decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b

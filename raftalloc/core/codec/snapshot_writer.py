@@ -8,8 +8,6 @@ taking a copy-on-write snapshot of the allocation table. Each iteration then doe
 of work at most, regardless of the state's size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from hashlib import blake2b

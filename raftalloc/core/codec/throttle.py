@@ -3,8 +3,6 @@
 Lists of circuits, tallies, traffic and team trees follow only if there are any, so older rules keep their bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

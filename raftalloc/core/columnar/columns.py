@@ -10,8 +10,6 @@ All bytes are little-endian. The encoding is canonical: it depends only on the v
 are encoded in pure Python to avoid numpy's per-call overhead.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Sequence

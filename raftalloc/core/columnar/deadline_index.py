@@ -8,8 +8,6 @@ The fast-path kernel calls `add_deadline` and `remove_deadline`, so they must st
 subset of Python.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ The fast-path kernel calls the module-level functions, so they must stay within 
 Python. Interpreted callers pass memoryviews, whose scalar access is faster than numpy's.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

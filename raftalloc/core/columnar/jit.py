@@ -12,8 +12,7 @@ Bounds checks are on because some loops read untrusted input. A loop must not al
 into other modules: numba's cache tracks only one source file.
 """
 
-from __future__ import annotations
-
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -59,6 +58,7 @@ class JitLoop[**Params, Result]:
             "Octets": numba.uint8[::1],
             **{name: numba.typeof(sample) for name, sample in self._samples.items()},
         }
-        hints = self.function.__annotations__
+        # As text, because `Column` and `OutputColumn` are the same type.
+        hints = get_annotations(self.function, format=Format.STRING)
         signature = tuple(types[hint] for name, hint in hints.items() if name != "return")
         self.run = numba.njit([signature], cache=cache, boundscheck=True, _nrt=False)(self.function)

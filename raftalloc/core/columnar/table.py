@@ -12,8 +12,6 @@ the saved old values, so writers must call `Table.before_write` before modifying
 that were free at the time read as zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Deduplicate the values or rows of an array without creating an object for each."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

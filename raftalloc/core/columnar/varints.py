@@ -4,8 +4,6 @@ Each byte holds seven bits, least significant first, and a continuation bit. Neg
 ten bytes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

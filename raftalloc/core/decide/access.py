@@ -8,8 +8,6 @@ A principal whose last binding is removed stays in the table as a former princip
 not fall back to the default role, which is for unknown principals.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from typing import assert_never
 

@@ -8,8 +8,6 @@ sets aside one consecutive ID for each member, and its own ID is that of the fir
 the quota that is charged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import replace
 

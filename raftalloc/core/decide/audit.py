@@ -1,7 +1,5 @@
 """Decide the command that records a call in the audit trail."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 
 from raftalloc.core.decide.allocations import Decision

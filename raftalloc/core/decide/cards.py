@@ -1,7 +1,5 @@
 """Decide which withheld GPUs return to service. See `model.fleet.cards`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

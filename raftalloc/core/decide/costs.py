@@ -1,7 +1,5 @@
 """Handle the `SetPrices`, `SetCalendar` and `ReportUse` commands."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event, find_owned_allocation

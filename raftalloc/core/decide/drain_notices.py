@@ -7,8 +7,6 @@ deadline shortens the grace period, because the machine may be gone by then.
 A notice is withdrawn if its allocation migrates after all, or the drain is cancelled or postponed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

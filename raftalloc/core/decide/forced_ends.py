@@ -1,7 +1,5 @@
 """End the allocations on a node or provider that can no longer keep them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Define the resource kinds that a command introduces."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
 
 from raftalloc.core import work

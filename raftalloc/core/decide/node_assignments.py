@@ -10,8 +10,6 @@ With the rule `firm_claims`, a preemptor's claim is independent of the queue ord
 GPU amounts are in units of `DEVICE_UNITS` per device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

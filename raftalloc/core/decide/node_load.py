@@ -1,7 +1,5 @@
 """Handle node load reports. See `state.fleet.node_load` for their storage and expiry."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.decide.allocations import Decision

@@ -8,8 +8,6 @@ Providers have fleet rows too. `check_supplier` moves the reservations that a ch
 provider can no longer serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

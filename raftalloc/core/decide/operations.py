@@ -1,7 +1,5 @@
 """Record leader changes, jumps in cluster time and backups."""
 
-from __future__ import annotations
-
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model.cluster.operations import (
     LOST,

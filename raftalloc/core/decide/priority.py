@@ -1,7 +1,5 @@
 """Handle `Prioritize`: change the priority of a pending request, which keeps its ID and its age."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

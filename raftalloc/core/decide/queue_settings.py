@@ -1,7 +1,5 @@
 """Handle the `SetQueue` command."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 from raftalloc.core.decide.allocations import Decision

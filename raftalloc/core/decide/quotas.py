@@ -12,8 +12,6 @@ version that it expects, or `ANY_VERSION`. *Configured* values are those before 
 `QuotaNode` is the whole configuration of one quota.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

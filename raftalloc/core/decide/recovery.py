@@ -6,8 +6,6 @@ and lease renewals still work, so that an operator can inspect and repair the cl
 `state.recovery.paused_index` is the log index of the pause, or 0 while scheduling runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Record a rejection as an event."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.rejections import Rejection

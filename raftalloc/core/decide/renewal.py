@@ -7,8 +7,6 @@ An allocation has two deadlines, each 0 if it has none. Its lease runs out at `e
 after the last renewal. Its duration is over at `ends_ms`, which the lease never outlasts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 

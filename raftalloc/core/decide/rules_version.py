@@ -1,7 +1,5 @@
 """Handle the `SwitchRules` command."""
 
-from __future__ import annotations
-
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.kinds import define_sums
 from raftalloc.core.model import rejections

@@ -8,8 +8,6 @@ these cannot lock anyone out, opening a session in a full table evicts another (
 are rejected and never applied, and its client opens a new one.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """End allocations without their owners: at an operator's request, for idle GPUs, or on a lost node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.decide import forced_ends

@@ -8,8 +8,6 @@ Objects are created only on demand. `RecordColumns.pack` and `Layout.pack` produ
 for the same records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass
 from itertools import chain, groupby

@@ -6,8 +6,6 @@ string table. Low-cardinality structured values (constraints, nested records) ar
 string first.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from itertools import chain, islice

@@ -5,8 +5,6 @@ dataclasses with the field types in `fields.FIELD_TYPES`. Appending a field appe
 blocks decode with the field's default.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from collections import deque

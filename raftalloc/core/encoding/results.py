@@ -4,8 +4,6 @@ The slow path produces objects and the fast path produces columns. Results are t
 slow path ran, and lazily materialized columns otherwise. Both encode to the same bytes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

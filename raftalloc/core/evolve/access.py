@@ -1,7 +1,5 @@
 """Apply access control events."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from raftalloc.core.evolve import tenancy

@@ -1,7 +1,5 @@
 """Keep the turns of waiting agents current; see `state.queue.agent_turns`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Withhold GPUs and return them to service. See `model.fleet.cards`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Apply the events that change the health of a provider's circuits."""
 
-from __future__ import annotations
-
 from typing import Final, assert_never
 
 from raftalloc.core import work

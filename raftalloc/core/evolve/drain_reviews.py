@@ -1,7 +1,5 @@
 """Tell `settle` when the notices of drains may be out of date (see `decide.drain_notices`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model import events

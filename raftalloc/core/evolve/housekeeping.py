@@ -5,8 +5,6 @@ decides an entry, replays its events or was just restored takes the same ones. P
 the first entry of each period. Caches affect no decision, so they are also dropped by their size.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.evolve import invalidation

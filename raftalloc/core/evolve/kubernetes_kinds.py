@@ -1,7 +1,5 @@
 """Record which kinds come from Kubernetes and so are in no sum, under the rule `complete_sums`."""
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, subtypes
 from raftalloc.core.evolve.model_usage import recharging_derived

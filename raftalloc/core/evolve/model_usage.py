@@ -1,7 +1,5 @@
 """Keep the quotas' usage of derived kinds, such as `gpu:a100` and `disk.*`, equal to what is held."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

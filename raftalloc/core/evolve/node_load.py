@@ -1,7 +1,5 @@
 """Apply node load reports to the state."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.events import NodeMeasured
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.root import State

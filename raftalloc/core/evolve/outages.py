@@ -10,8 +10,6 @@ bearer tokens and reservations keep their times. The rest depends on the kind of
     budgets and reports   charged until work's end     not charged    not charged
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final, assert_never

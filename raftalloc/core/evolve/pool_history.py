@@ -1,7 +1,5 @@
 """Update what elastic pools have learned, as their definitions and nodes change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core.evolve import invalidation

@@ -1,7 +1,5 @@
 """Apply pool events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import assert_never

@@ -1,7 +1,5 @@
 """Apply quota, budget and delegation events, and maintain per-agent usage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Apply the start and the end of recovery mode."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.evolve import invalidation

@@ -1,7 +1,5 @@
 """Apply the events of recurring and conditional reservations, and follow watched workflows."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable
 from typing import assert_never

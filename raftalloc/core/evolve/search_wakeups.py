@@ -3,8 +3,6 @@
 Every event is a change unless it is listed here, so a new kind of event cannot be missed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Charge API calls to budgets, and keep the loads of cost and workflow budgets current."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress

@@ -4,8 +4,6 @@ A quota that limits `disk` gets the same limit on the sum `disk.*`, unless it na
 adds up the columns. All of this is derived from the settings, and none of it is stored.
 """
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, spending
 from raftalloc.core.model.resources.sum_kinds import sum_kind_of

@@ -3,8 +3,6 @@
 Older rules keep no team trees, and neither do allocations' own rates. Their holders all queue as one team.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core import work

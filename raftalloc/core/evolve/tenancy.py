@@ -1,7 +1,5 @@
 """Follow a quota from one tenant to another as it is created, moved or deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

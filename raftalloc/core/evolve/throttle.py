@@ -1,7 +1,5 @@
 """Apply rate limiting events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core.evolve import circuits

@@ -1,7 +1,5 @@
 """Apply the events of waits, and retry their owners when capacity appears."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

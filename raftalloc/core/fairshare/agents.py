@@ -12,8 +12,6 @@ stream of new IDs cannot starve earlier agents. While any type has several waiti
 counts for a type's only waiting agent, which would otherwise win every tie.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import numpy as np

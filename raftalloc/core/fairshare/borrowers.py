@@ -10,8 +10,6 @@ group counts as an extra child of weight 1. The children of `default` count as t
 unless it has lending rules.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush

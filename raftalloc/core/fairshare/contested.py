@@ -12,8 +12,6 @@ The first makes a share depend on other quotas. `refresh` notices when that chan
 Call this module through `counting`, since older rules count differently.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 from operator import add

@@ -1,7 +1,5 @@
 """Choose, by the rules version, which usage counts towards a share."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from raftalloc.core.columnar.columns import Column

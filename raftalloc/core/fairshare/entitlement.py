@@ -19,8 +19,6 @@ Entitlements assume divisible, movable resources, so actual usage can differ unt
 They are computed on request in O(quotas + pending requests) per kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cmp_to_key

@@ -15,8 +15,6 @@ the usage that `contested` selects counts towards U.
 Sources: Slurm's doc/html/fair_tree.shtml and doc/html/classic_fair_share.shtml.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cmp_to_key
 from itertools import pairwise

@@ -4,8 +4,6 @@
 top-level quotas. With the rule `nominal_first`, a nominal quota of its own makes it an ordinary group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.commands import WEIGHT_ONE

@@ -12,8 +12,6 @@ would give each freed core to its small requests, and never start a large one. A
 the whole nominal always borrows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The columns in which requests are compared with nominal quotas."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ The share is what the quota holds of that, over the total and its weight. As wit
 its nominal quota and dedicated pools do not count. `scheduler.order.ranking_resources` finds these resources.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final

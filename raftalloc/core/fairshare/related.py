@@ -4,8 +4,6 @@ While an agent waits only for providers or GPUs, an allocation counts if it has 
 those. For example, neither its cores nor its Redis connections cost it a turn on PostgreSQL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Count all usage towards shares. The rule `contested_shares` replaces this with `contested`."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column

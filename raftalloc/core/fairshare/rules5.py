@@ -1,7 +1,5 @@
 """Nominal quotas and shares without the rules `nominal_on_short_kinds` and `idle_reservations_exempt`."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column

@@ -10,8 +10,6 @@ only others have a nominal of, they follow the requests that do not.
 An open reservation uses up nominal quota, except for the requests that name a reservation to draw from.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -5,8 +5,6 @@ the resource least recently then goes first, however many agents and requests th
 A team within its nominal quota has a share of 0, and needs no turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

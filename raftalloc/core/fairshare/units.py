@@ -1,7 +1,5 @@
 """Measure what allocations hold of one kind on certain providers or GPUs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

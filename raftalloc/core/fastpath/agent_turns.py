@@ -1,7 +1,5 @@
 """Apply a run to the turns of waiting agents, as `evolve.agent_turns.charge` would."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -5,8 +5,6 @@ Those raise a session's floor after every command. Here it is raised once per ru
 same outcomes because a floor never falls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

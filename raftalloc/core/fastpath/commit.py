@@ -8,8 +8,6 @@ A run has one item per command, per grant, per release or per part. Strings in e
 into the batch's `EventStrings`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ affect such a command. The fast-path tests list the reviewed parts of the state 
 one appears.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final

@@ -4,8 +4,6 @@ When a rack fails, thousands of leases expire at once. The kernel treats them as
 requests are admitted afterwards as usual.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

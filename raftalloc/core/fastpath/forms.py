@@ -1,7 +1,5 @@
 """Group a batch's requests by their placement requirements, and find the filter of each."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Members are identical, so the number that fit on a node does not depend on place
 total suffices, the kernel can start them one by one and never stops partway.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column

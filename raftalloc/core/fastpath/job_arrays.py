@@ -5,8 +5,6 @@ path (`decide.allocations`) resumes at that member, decides whether the rest is 
 the outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ The code must stay within numba's subset of Python. It also runs interpreted, fa
 that it can be tested without numba. `kernel_call` prepares its inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from types import FunctionType

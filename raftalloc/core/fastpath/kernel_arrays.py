@@ -4,8 +4,6 @@ Most arrays alias the state. All per-batch arrays must be writable. A "part" is 
 pair of a demand; its "supplier" is the node or provider that serves it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The code must stay within numba's subset of Python.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.fastpath.kernel_arrays import (

@@ -3,8 +3,6 @@
 `queue_guard` builds their inputs. The code must stay within numba's subset of Python.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.fastpath.kernel_arrays import (
     AllocationArrays,
     FleetArrays,

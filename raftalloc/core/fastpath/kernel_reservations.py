@@ -7,8 +7,6 @@ a leaf at a time.
 The code must stay within numba's subset of Python.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.columnar.columns import Column

@@ -6,8 +6,6 @@ all of its releases, then A ranks ahead of B throughout the run. There are no bo
 quota, nor for a run that changes which kinds are contested, or that `ranking_resource_guard` does not pass.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy

@@ -16,8 +16,6 @@ An allocation's cost depends on its node, so `reconcile` tallies budgets after t
 `count_before_event` ends a run at a command for which a quota may record an event.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace

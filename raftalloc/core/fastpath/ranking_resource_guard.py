@@ -1,7 +1,5 @@
 """Check that a run changes neither what a pending request waits for, nor any share of a ranking resource."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import compress
 from typing import Final, NamedTuple

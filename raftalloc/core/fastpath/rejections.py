@@ -4,8 +4,6 @@ A rejection changes nothing but its session. The slow path's own code decides it
 that the kernel has kept current. If that code yields an event instead, the run ends there.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

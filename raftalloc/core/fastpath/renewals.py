@@ -4,8 +4,6 @@ Renewals are independent of each other and move no capacity, so they can be batc
 requests are pending.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

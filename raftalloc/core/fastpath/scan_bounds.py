@@ -1,7 +1,5 @@
 """Bound the queue buckets that backfill may protect from any grant of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The string table for a batch's events: command strings plus names from the state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

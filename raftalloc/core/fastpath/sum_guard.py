@@ -3,8 +3,6 @@
 Commands under a limit on a sum take the slow path. The sums of other quotas are recounted afterwards.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

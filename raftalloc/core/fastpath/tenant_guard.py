@@ -1,7 +1,5 @@
 """Stop a run before a draw from a shared reservation, a duration rule or a possible trigger."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -8,8 +8,6 @@ the state. Field types are limited to those that `encoding.fields` supports: int
 `Vector`, tuples of strings, string pairs or constraints, and nested records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

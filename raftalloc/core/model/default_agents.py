@@ -1,7 +1,5 @@
 """The agent IDs that clients choose when the user names none. Independent jobs share them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CLI_AGENT: Final = "cli"

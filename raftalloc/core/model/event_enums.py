@@ -1,7 +1,5 @@
 """Names for the enum fields of events, which the log stores as numbers."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model import commands, events, records

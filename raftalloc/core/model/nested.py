@@ -4,8 +4,6 @@ Records and tuples become lists, fields are positional, and trailing defaults ar
 records encode identically, so the many requests that share one also share a string table entry.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import types

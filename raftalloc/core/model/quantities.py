@@ -11,8 +11,6 @@ A kind's scope says whether nodes or cluster-wide providers supply it. Subtypes 
 their base kind.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

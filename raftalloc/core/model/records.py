@@ -4,8 +4,6 @@ Views are immutable copies built on demand, which the server converts to API mes
 milliseconds on the cluster clock, amounts are canonical units, and 0 means unset.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -5,8 +5,6 @@ before it proposes a command. `tests/compat/test_required_rules.py` compares bot
 release's schema, and fails on an omission.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14

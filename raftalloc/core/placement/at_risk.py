@@ -8,8 +8,6 @@ That is why they compare with a row's total capacity and not with what is free: 
 while allocations come and go.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -10,8 +10,6 @@ The search takes the lowest tier, and the best fit within it. It must choose the
 `pipeline.choose_node`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """List the sizes of the GPU cards that a demand could get."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

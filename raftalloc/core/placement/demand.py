@@ -1,7 +1,5 @@
 """Compile a resource request to the matrix columns used by placement."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 

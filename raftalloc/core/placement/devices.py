@@ -11,8 +11,6 @@ and one for 2000 takes devices 0 and 3. A request for 3000 does not fit, althoug
 same shape, true where a device exists and has an acceptable model.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

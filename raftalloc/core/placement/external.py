@@ -5,8 +5,6 @@ placeholder node without capacity. When it does report one, other allocations of
 may have to leave that node. `in_workflow` and `free_without` tell what that would free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

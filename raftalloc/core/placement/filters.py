@@ -7,8 +7,6 @@ throttling. Placement needs only the combined mask, and explanations use the nam
 reservations are checked separately, in `lookahead`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -24,8 +24,6 @@ fragmentation after placing a member minus that before. The rest of the module a
 The first two describe the live state, so rows that a tentative placement has changed bypass them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The input and output of placement: free capacity and a member's assignment."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ For example, three racks can hold 2, 4 and 6 members. A gang of 4 gets 0 + 4 + 0
 1 + 1 + 2 under `spread`. A gang of 8 gets 2 + 0 + 6 under `pack`, and fails under `strict_pack`.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

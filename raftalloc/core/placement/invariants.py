@@ -4,8 +4,6 @@ The caches are the rows that could serve a reservation without a supplier (`at_r
 reservations book of each quota at once, and the spare capacity table (`timeline`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -7,8 +7,6 @@ as the agent, is a column of the allocation table. All others are in the label i
 An empty `tenant` stands for all tenants.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -20,8 +20,6 @@ Three tests recur:
     capacity.planned_starts is None               the caller has accounted for the future; check nothing
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -8,8 +8,6 @@ For example, with a template of 8 CPUs, five members of 3 CPUs need three nodes 
 members of 2 CPUs then fit in what is left (1 + 1 + 2).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

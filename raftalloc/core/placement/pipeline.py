@@ -16,8 +16,6 @@ Dedicated providers come first too. Then `worst_fit` and `spread` choose the one
 capacity, `first_fit` the first, and other policies the one with the least.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core import work

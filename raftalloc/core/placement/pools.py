@@ -7,8 +7,6 @@ module counts members on future nodes as `filters` does on existing ones.
 A dedicated pool is open only to the demands that list it in `admitted`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Final
 

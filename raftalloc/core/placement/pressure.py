@@ -7,8 +7,6 @@ Backfill and preemption plan no start on such a node. Migrations move work off i
 and a resize there may only shrink.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes

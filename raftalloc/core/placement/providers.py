@@ -6,8 +6,6 @@ Names bind only the kinds that the named providers offer. A request for `db_conn
 Constraints bind every kind, but select providers only if the request has no node resources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raftalloc.core.model import rejections

@@ -5,8 +5,6 @@ minimum fits at every moment of the window, so `place_reservation` can use the o
 best fit, without looking ahead. `charged_at` and `agent_usage_of` give the matching quota usage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

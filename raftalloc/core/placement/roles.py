@@ -9,8 +9,6 @@ For example, two nodes have 8 and 4 CPUs free, and a gang has two members of 2 C
 Six small members would fit but only one large one, so the large one goes first.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -17,8 +17,6 @@ Measured load is what a node reports, as opposed to the amounts granted on it. `
 `stranding` define those two kinds of waste.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import reduce
 

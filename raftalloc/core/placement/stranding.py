@@ -12,8 +12,6 @@ Values are fractions of fleet capacity times 2^40, summed over kinds. They fit i
 at most 2^41 per kind, or 2^47 for 64 kinds.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

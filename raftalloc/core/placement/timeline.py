@@ -24,8 +24,6 @@ Projections do not subtract plans. `time_points` lists them for the caller.
 `row` is a fleet row, except where a docstring says allocation rows, which index the allocation table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple

@@ -14,8 +14,6 @@ count. `domains` is each row's domain number, or -1 if it lacks the attribute. `
 reads the last domain for such a row, so each use masks those rows separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -17,8 +17,6 @@ left at each candidate. Both build on `accumulate`, whose `levels` are the runni
 deltas over time, separately for each key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -16,8 +16,6 @@ A gang's layout can confine its members by domain. Strict pack puts all of them 
 strict spread puts each in its own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from copy import copy

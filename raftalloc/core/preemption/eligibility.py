@@ -9,8 +9,6 @@ column (0 for none). The `preempt_ms` column is a victim's deadline, and 0 befor
 Rows index the allocation table, and a mask has one element per row unless stated otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property

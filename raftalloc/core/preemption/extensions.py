@@ -9,8 +9,6 @@ end then. The first two can be extended without an end, and the third conflicts 
 Plans are ignored: a pending request has no right to end running work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ deficits are therefore recomputed from an overlay: a view of the quota tree with
 budget has no deficit, because preemption does not refund what was spent.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache, partial
 

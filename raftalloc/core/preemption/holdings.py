@@ -3,8 +3,6 @@
 A victim search does this once for all of its candidates, and again for each lower tier of `ranking`.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

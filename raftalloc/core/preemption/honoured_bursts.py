@@ -7,8 +7,6 @@ which would otherwise be cut in their place. Nothing above the burst's ceiling i
 `over_quota` preempts honoured work only if that lets a pending request of another quota start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice

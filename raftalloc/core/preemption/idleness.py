@@ -1,7 +1,5 @@
 """Tell which allocations a quota's GPU idle timeout may end. The leader measures the idleness."""
 
-from __future__ import annotations
-
 from raftalloc.core.preemption.notices import awaits_release
 from raftalloc.core.state.root import State
 

@@ -11,8 +11,6 @@ go, those are the lowest and youngest. An end that arrives without a notice, as 
 reviewed too, and then gets a whole grace period.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Iterator
 

@@ -11,8 +11,6 @@ Like the capacity, the counts start from the state in which all earlier claims h
 victims are gone, and their preemptors are running.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

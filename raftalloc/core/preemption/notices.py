@@ -7,8 +7,6 @@ A victim's notice (`Preempting`) names its deadline and its preemptor, as a numb
     negative  an exhausted budget (`over_budget.budget_preemptor_id`), or a constant such as `FOR_NODE`
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -26,8 +26,6 @@ Other requests' claims are always respected: `Target.respects` is asked only abo
 planned starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -26,8 +26,6 @@ team's request for 4 CPUs is an owner's, and reclaims them at any priority. A re
 make it a borrower itself, and would take the first team below its nominal quota, so it must wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property

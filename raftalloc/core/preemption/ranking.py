@@ -12,8 +12,6 @@ MEDIUM one of 6. The LOW tier lists only the first. The MEDIUM tier lists the se
 victim, before the first, which needs at least two because its largest candidate holds 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ victim of 8 CPUs is preempted for request A, which needs 4, and B claims the oth
 cancelled, B adopts the victim.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

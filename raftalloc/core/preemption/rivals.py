@@ -1,7 +1,5 @@
 """Choose the requests that search before one that has found victims (the rule `ordered_searches`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -9,8 +9,6 @@ empty fleet holds the fewest members, relative to its size. If a role fails, all
 and the search starts again with that role in front.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Give only higher priorities the first pick of victims. The rule `ordered_searches` replaces this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

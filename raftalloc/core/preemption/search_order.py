@@ -4,8 +4,6 @@ When a crowd times out, each withdrawal gives the bucket a new head, whose searc
 cost of listing must not depend on the number of requests that are about to leave.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

@@ -9,8 +9,6 @@ A repeat comes a whole number of `SEARCH_INTERVAL_MS` after the last search. Tha
 busy cluster, and keeps one change from making every search due at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

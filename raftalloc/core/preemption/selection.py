@@ -31,8 +31,6 @@ that no victim can be left out, but not always the smallest possible set. For a 
 affinity rules, it is minimal for the chosen placement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple

@@ -18,8 +18,6 @@ The minimum run time does not protect work that started after the allocation tha
 capacity that could have lifted the imposed end, and a stream of short jobs always has a young one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import cache, cached_property

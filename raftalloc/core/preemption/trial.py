@@ -8,8 +8,6 @@ tries to spare each. For example, a node lacks 4 CPUs, and victims of 1 and then
 The first is spared. The result is minimal, but not always the smallest possible set.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cache, partial

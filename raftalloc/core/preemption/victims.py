@@ -13,8 +13,6 @@ the node used by the previous one.
 `rules1.priority` searches many nodes at once. `selection` searches one, to order its candidates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial

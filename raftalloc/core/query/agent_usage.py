@@ -3,8 +3,6 @@
 Usage is computed on demand from live allocations and open reservations.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

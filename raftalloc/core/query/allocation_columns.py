@@ -5,8 +5,6 @@ copy takes one pass per column, shared values are stored once, and `Allocation` 
 only on demand.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

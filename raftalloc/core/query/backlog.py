@@ -1,7 +1,5 @@
 """Total the pending work without sorting the queue."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Divide a budget into spent, committed and available. Every view of a budget takes these figures."""
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
 from raftalloc.core.model.records import BudgetFigures

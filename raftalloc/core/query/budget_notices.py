@@ -1,7 +1,5 @@
 """Name the budget for which an allocation is being preempted, and the allocations that a budget spares."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

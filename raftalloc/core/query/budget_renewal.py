@@ -4,8 +4,6 @@ Stored rejections and events give the end of a rolling budget's current step. Th
 spending of the oldest step, which is often nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import zip_longest
 

@@ -3,8 +3,6 @@
 Each description is a phrase that follows "node", such as "in pool batch with zone=eu".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

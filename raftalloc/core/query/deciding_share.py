@@ -1,7 +1,5 @@
 """Describe the share of a ranking resource by which a request ranks."""
 
-from __future__ import annotations
-
 from functools import cmp_to_key
 
 import numpy as np

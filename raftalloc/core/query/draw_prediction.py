@@ -4,8 +4,6 @@ A draw's unreserved kinds come from the fleet. Before it is granted, the request
 get planned starts. A query cannot record those, so it passes them to the placement instead.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from raftalloc.core.model.events import Promised, Queued

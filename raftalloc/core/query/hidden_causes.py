@@ -1,7 +1,5 @@
 """Add to a request's rejection what its stored form leaves out: taints, a tighter limit or a spent budget."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Find the agents that hold the most of a resource, in one vectorized scan."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator
 from itertools import islice
 from typing import Final, NamedTuple

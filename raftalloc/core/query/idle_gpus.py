@@ -4,8 +4,6 @@ An allocation is as idle as its least idle card, and a gang as its least idle me
 Unknown is never idle: a card without a reading, or one that is shared, leaves its holder unmeasured.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Name the late reservation behind a rejection or a blocker, and the quota that it awaits."""
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rejections.record import LateReservation

@@ -1,7 +1,5 @@
 """Find the quota and provider capacity that are tied up on lost nodes, for rejections and explanations."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from raftalloc.core import work

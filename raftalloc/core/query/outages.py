@@ -1,7 +1,5 @@
 """Find when nodes and providers go out of service."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftalloc.core import work

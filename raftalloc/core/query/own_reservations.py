@@ -1,7 +1,5 @@
 """Find the reservation that a blocked request was probably meant to draw from."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Final

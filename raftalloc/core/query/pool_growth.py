@@ -1,7 +1,5 @@
 """Say why an elastic pool is not growing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

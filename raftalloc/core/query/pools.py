@@ -1,7 +1,5 @@
 """Views of pools."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Count the requests that wait for each provider, cheaply enough for every scrape of the metrics."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

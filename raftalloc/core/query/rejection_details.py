@@ -4,8 +4,6 @@ The stored rejection is left unchanged, because replicas of every version must p
 bytes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Say at which prices a cost budget has refused a request, if they are not the obvious ones."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.accounting.pricing import split_price_class
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quotas.calendars import format_utc

@@ -1,7 +1,5 @@
 """Views of reservations and of their templates."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The limits on nodes that an external scheduler cannot see."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ One that lacks nothing counts towards the shortages of its suppliers, as it is q
 Equal requests share a queue bucket, and are examined once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice

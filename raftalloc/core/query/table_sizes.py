@@ -1,7 +1,5 @@
 """Report the size of each table that rejects new entries when it is full."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftalloc.core.model.cluster import access

@@ -1,7 +1,5 @@
 """Read rate limits, and explain why a caller is throttled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the lost, cordoned and draining nodes and providers that keep a request from starting."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

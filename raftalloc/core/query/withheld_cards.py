@@ -1,7 +1,5 @@
 """Name the withheld GPUs and the processes that fill them, and advise on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice

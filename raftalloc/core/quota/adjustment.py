@@ -8,8 +8,6 @@ Evaluation terminates because a rule fires at most once per cooldown, and only i
 value or extends an active adjustment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping
 from typing import Final
 

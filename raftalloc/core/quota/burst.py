@@ -9,8 +9,6 @@ Only new allocations can burst. Reservations, resizes and, from rules 6, extensi
 the normal limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC, QuotaBurst

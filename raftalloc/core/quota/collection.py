@@ -13,8 +13,6 @@ new hour or the previous entry collected something. A crowded table is searched 
 each burst of names. There is no timer: an idle cluster does not grow, and need not write to its log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Correct the spending on budgets by an operator's command."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from raftalloc.core.model import rejections

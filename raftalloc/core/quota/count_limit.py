@@ -1,7 +1,5 @@
 """Limit the number of quotas that commands configure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Create and end budget delegations, and account for the amounts they set aside."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from raftalloc.core.model import rejections

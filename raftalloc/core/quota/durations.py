@@ -4,8 +4,6 @@ The maximum is the smallest on the path to the root, so a child cannot lift it. 
 nearest. Both apply when a request is submitted or extended: a change ends no accepted work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple

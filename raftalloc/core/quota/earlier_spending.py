@@ -5,8 +5,6 @@ that moment, and `count` has added the amounts. Only the first count finds the o
 new leader adds nothing twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 A retried command is compared with these results, so they must not change within a rules version.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check the budgets for an extension or a migration, as `checks.check_budgets` does for a grant."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -7,8 +7,6 @@ counts against every model that it lists.
 The functions named `charged_*` return the derived amounts together with the ordinary ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

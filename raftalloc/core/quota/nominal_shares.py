@@ -4,8 +4,6 @@ A child's share is subtracted from its parent's own amount, so the subtree's tot
 Shares that exceed the parent's amount are scaled down proportionally.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

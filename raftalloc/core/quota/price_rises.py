@@ -1,7 +1,5 @@
 """Find the times from which a live allocation will cost more than it does now."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from raftalloc.core import work

@@ -3,8 +3,6 @@
 A *load* is a scaled cost per millisecond. Costs are in the unit-seconds of a cost budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Price a request as rules 12 did: at the current prices, each kind on any node that matches."""
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.model.quantities import NODE
 from raftalloc.core.quota.request_costs import (

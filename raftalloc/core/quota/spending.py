@@ -4,8 +4,6 @@ A quota's budget on a resource kind takes its rate from the quota's usage. Cost 
 budgets are tallied instead: each allocation adds its own load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the quotas and suppliers of many queue buckets, with one lookup for each group of similar ones."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Find the running members of gangs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

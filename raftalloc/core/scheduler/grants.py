@@ -1,7 +1,5 @@
 """Build the `Granted` event, and the events that create the records which it depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Check the caches that spare a request the cost of an unrelated queue, against fresh results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from dataclasses import replace

@@ -10,8 +10,6 @@ for any GPU becomes one for a T4, then one for an A100, and then one for an H100
 cards has a last choice that mixes all three, and needs both limits to cover all of its cards.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ at `NUMBER_MAX` where they could overflow. Each function tests the possible caus
 the first that applies.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import replace
 

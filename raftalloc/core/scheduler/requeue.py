@@ -18,8 +18,6 @@ For example, a gang of 3 is preempted as a whole. Its first two members end with
 the third requeues all 3. If only one member is preempted, it returns alone.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.model.events import Queued

@@ -1,7 +1,5 @@
 """Split a gang whose members differ into one request for each role."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core import work

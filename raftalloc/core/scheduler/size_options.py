@@ -9,8 +9,6 @@ For example, 10 GB becomes 0.625 of a 16 GB card, and then 0.125 of an 80 GB one
 get the same share, so a gang has a last option: 0.625 of either card.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

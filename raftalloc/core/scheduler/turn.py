@@ -1,7 +1,5 @@
 """Share the costly checks between the steps of one turn in the admission pass."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.scheduler.backfill.planning import Planner

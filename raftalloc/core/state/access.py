@@ -9,8 +9,6 @@ Two permissions are limited:
 - `REGISTER_NODES` does not cover other principals' nodes, unless the principal also has `MANAGE_NODES`.
 """
 
-from __future__ import annotations
-
 from operator import countOf
 from typing import Final
 

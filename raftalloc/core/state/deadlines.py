@@ -9,8 +9,6 @@ entry. When the entry for 50 reaches the top, the state says 80, so the entry is
 dropped.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from enum import IntEnum

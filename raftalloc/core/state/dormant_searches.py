@@ -1,7 +1,5 @@
 """The failed victim searches that wait for a change (see `preemption.search_times`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -9,8 +9,6 @@ a row of seven int64 values (56 bytes) in one buffer per session, and becomes an
 retry asks for it. The few outcomes that carry a rejection keep its details in a dictionary.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, NamedTuple
 

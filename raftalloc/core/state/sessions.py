@@ -16,8 +16,6 @@ The floor trails the highest sequence number by `SEQUENCE_WINDOW`, unless the cl
 call 8 sends call 9 with `acknowledged=7`. The floor becomes 7, and only outcomes 8 and 9 remain.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import NamedTuple

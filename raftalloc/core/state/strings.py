@@ -9,8 +9,6 @@ Freed IDs are reused in LIFO order. All of this is replicated state, so every re
 IDs.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Sequence
 

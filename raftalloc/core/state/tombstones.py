@@ -4,8 +4,6 @@ They let a late renewal report why its allocation ended. There is no index by ID
 thousands, lookups are rare, and a vectorized scan takes microseconds. Each ID appears at most once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -4,8 +4,6 @@ Invariant: no stored record names an unused kind, and no supplier or quota has a
 A new table that stores kinds must be added to `_references`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

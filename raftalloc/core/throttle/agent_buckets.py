@@ -7,8 +7,6 @@ The limit on the nearest quota applies, so that a child quota can have a higher 
 beside the next one up. A scoped caller can set only nested limits, so a tenant cannot lift its own cap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

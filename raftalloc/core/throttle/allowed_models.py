@@ -4,8 +4,6 @@ A call without a model passes, because it may be to any API. The SDK wrapper and
 about a request, so they get the lists with each token request and check its other models themselves.
 """
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.model.quotas.model_lists import ModelList, matches_any
 from raftalloc.core.model.rejections import MODEL_NOT_ALLOWED, Rejection

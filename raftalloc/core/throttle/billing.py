@@ -16,8 +16,6 @@ So spending plus budget holds covers the estimate of every admitted call. A perm
 Without the rule `billed_calls`, there are no meters, and budgets do not restrict calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -12,8 +12,6 @@ recorded in `Health.opened_by`, which events carry as `suspect`. Two outcomes th
 - Its own probe of the shared breaker fails. That breaker stays half-open, for other callers to probe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.throttling import throttle

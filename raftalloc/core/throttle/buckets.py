@@ -23,8 +23,6 @@ prepaid part, which the client asked to have charged on admission. A concurrency
 of the dimension `SLOTS`, in which each running call is held.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

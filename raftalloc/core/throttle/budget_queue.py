@@ -6,8 +6,6 @@ A limiter goes to the back of its rank after each grant, so equal limiters take 
 A waiter holds no rate tokens. If the rate is short when its turn comes, it moves to the fair queue.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final, NamedTuple
 

@@ -27,8 +27,6 @@ also the *margin*: how far calls may exceed their estimates before the limiter m
 again.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from typing import Final, NamedTuple

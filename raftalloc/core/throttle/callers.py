@@ -15,8 +15,6 @@ whole account has a pace, that follows the account's own limit.
 Agent IDs are private to a tenant, so each tenant gets its own copy of an agent's limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -18,8 +18,6 @@ A circuit's `Health` records its stops. Blocks and pauses apply from all of a ca
 breakers only from those on `Membership.path` and from the whole provider.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftalloc.core import work

@@ -31,8 +31,6 @@ A circuit keeps the suspects of its last few long stops in `Health.stopped_by`, 
 lifted the stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Change and read the copies of a limit without visiting each one. See `state.throttle.copies`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

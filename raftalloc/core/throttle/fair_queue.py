@@ -25,8 +25,6 @@ model first. If it must then wait for another limit, it has had its turn at the 
 limit allows, and later calls to the model make up for it. Otherwise it could lose each place to the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ For example, a limit of 1,000 per minute sets aside 10% for four clients. Each s
 minute, and the replicated bucket refills at 900.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

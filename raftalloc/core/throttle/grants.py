@@ -8,8 +8,6 @@ Rates are read from the allocation table and the usage totals on demand. Only th
 holders must be told when an allocation starts, changes or ends, on both the slow path and the fast path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@ pause is over, the rate regains 10 percentage points every 5 seconds. A model's 
 way, as a percentage of the provider's. `pace` applies the percentage to the observed rate as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -7,8 +7,6 @@ unreserved rate would grant more. If none has tokens, the caller waits for the o
 It polls while it waits, because a sleeper is woken only for the limits of one route.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttling.throttle import (
     ALLOCATION_PREFIX,

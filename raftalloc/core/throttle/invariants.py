@@ -3,8 +3,6 @@
 `state.throttle.limits` describes the fields that are compared here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector

@@ -5,8 +5,6 @@ callers, `quota:NAME`, `each_agent:QUOTA` or `agent:ID`. Each decision yields ev
 once, and returns the outcome.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from raftalloc.core.decide.allocations import Decision

@@ -11,8 +11,6 @@ base rate is 1,200 a minute and the pace is 50% of it. That recovers to 90%. Fro
 interval, and it ends once callers use at most half of it. All rates here are in calls per minute.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS

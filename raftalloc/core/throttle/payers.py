@@ -6,8 +6,6 @@ or if no quota has a budget that could count it. Otherwise the name is probably 
 Only a type that the caller or its binding names is checked, and not one that is derived from an agent ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ Without that rule, all feedback applies to the whole provider. The `principal` i
 client, which can have many holders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

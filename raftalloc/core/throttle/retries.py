@@ -12,8 +12,6 @@ A throttled holder waits in one of two ways:
 Only clients that can sleep get a direct answer. Even they may poll if the wait is short.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Apply feedback without the rule `contained_errors`, which replaces this with `containment`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.throttling import throttle

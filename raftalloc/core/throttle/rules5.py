@@ -1,7 +1,5 @@
 """React to a 429 without the rule `observed_pace`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.throttling.throttle import (

@@ -9,8 +9,6 @@ A sleeper's `record` is its latest token request. Its earmark applies to its `ea
 A holder that went to sleep during a pause, or that waits for a budget, has no earmark.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import islice

@@ -12,8 +12,6 @@ one agent fails all its calls, while another agent of the same team succeeds. On
 own breaker opens, however many of the team's calls it made.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

@@ -8,8 +8,6 @@ Every grant changes the order, so only siblings are kept sorted. The queue is ge
 each waiter got its earmark in turn, and readers stop after a few.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from heapq import heappop, heappush

@@ -7,8 +7,6 @@ There are three types of timer:
     HEALTH  a circuit's breaker, rate or record is due to change (see `health.on_deadline`)
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Final, assert_never
 

@@ -21,8 +21,6 @@ A holder that gets nothing and waits either polls or sleeps, and keeps its place
 A permit is a holder with sequence number 0. `acquire` admits its call, and `settle` reports the cost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from raftalloc.core.decide.allocations import Decision

@@ -5,8 +5,6 @@ deletion is repeated until it succeeds. The loop therefore needs no state of its
 run side by side.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The two ways to reach a machine provider: a shell command and a webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """JSON documents that describe quotas, pools and the fleet, in whole units such as cores and GB."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Keep the password in a connection string out of messages."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

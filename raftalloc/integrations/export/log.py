@@ -5,8 +5,6 @@ therefore includes the digest of the log's hash chain. A restored cluster never 
 and the export continues at the restore.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass, replace

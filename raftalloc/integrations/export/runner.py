@@ -5,8 +5,6 @@ cluster, and writes the data with the new cursor atomically, provided that the c
 A step can therefore be interrupted anywhere, and several exporters can run side by side.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol

@@ -5,8 +5,6 @@ files, and is written back if it changed. A write fails if another process wrote
 stored before it signs anything, so a run can be interrupted or repeated at any point.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from contextlib import suppress

@@ -4,8 +4,6 @@ Pods and Job templates lose the controller's scheduling gate, and the Jobs that 
 raftalloc are resumed. `find_waiting` plans the changes, and `apply_changes` makes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from http import HTTPStatus

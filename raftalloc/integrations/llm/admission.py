@@ -1,7 +1,5 @@
 """Follow one call's attempts to get a permit, which share its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ The cluster checks the model of a permit. A permit can be cached, and does not n
 models or tools, so each call is also checked against the lists that came with the latest token request.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.model.model_lists import format_models

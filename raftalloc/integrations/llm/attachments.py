@@ -4,8 +4,6 @@ The likely size is billed if a call ends before the provider reports its input. 
 each page of a PDF, and one token for 4 bytes of a text file or 500 bytes of a recording.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

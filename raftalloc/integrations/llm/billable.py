@@ -1,7 +1,5 @@
 """The facts about a call from which its price is computed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -4,8 +4,6 @@ They are iterators, not generators: openai iterates a finished stream a second t
 and can reuse the connection only if that continues where the first iteration stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Final, Self
 

@@ -1,7 +1,5 @@
 """Settle the permit of one HTTP attempt, however it ends, and correct it if usage arrives late."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Measure the generated content of a response, for a bill without reported usage."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, content_tokens

@@ -1,7 +1,5 @@
 """Count a call against rate limits as its provider does. This differs from the bill."""
 
-from __future__ import annotations
-
 import functools
 import re
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A malformed count is passed on as it is, or as -1, so that the reader marks the bill as an estimate.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Recognize the purpose and the model of a request, for the SDK wrapper and the proxy."""
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Estimate the tokens of a request without a tokenizer."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

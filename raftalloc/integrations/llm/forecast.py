@@ -7,8 +7,6 @@ Only the typical usage must fit the balance, so caution makes calls wait but nev
 A call that ends without reporting its usage costs its best estimate, not the cautious one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median_low
 from typing import Final, NamedTuple

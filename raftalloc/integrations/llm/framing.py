@@ -1,7 +1,5 @@
 """Split a response body into JSON documents as it passes, in bounded memory."""
 
-from __future__ import annotations
-
 import binascii
 import struct
 from abc import ABC, abstractmethod

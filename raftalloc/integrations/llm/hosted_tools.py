@@ -1,7 +1,5 @@
 """Find the tools in a request that the provider runs. They add input, and some have a fee."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 A field is listed if it is priced, is a share of a priced count at the same price, or is not billed.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.llm.payload import as_list, as_object

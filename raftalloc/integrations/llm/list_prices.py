@@ -1,7 +1,5 @@
 """Read providers' list prices from the data that is bundled with genai-prices, offline."""
 
-from __future__ import annotations
-
 import functools
 import re
 from datetime import UTC, datetime

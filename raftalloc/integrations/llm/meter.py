@@ -1,7 +1,5 @@
 """Meter the requests of one client, whatever HTTP library sends them."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

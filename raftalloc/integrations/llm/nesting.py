@@ -7,8 +7,6 @@ The offer is a key in the request's extensions, which survive a transport that c
 A hook may pass them to a call of its own, so the offer is open only while the request is in the transport.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from itertools import count

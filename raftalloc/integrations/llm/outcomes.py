@@ -1,7 +1,5 @@
 """Classify provider errors by whom they concern: the account, a project or one request."""
 
-from __future__ import annotations
-
 import math
 import re
 from email.utils import mktime_tz, parsedate_tz

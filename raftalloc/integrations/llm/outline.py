@@ -3,8 +3,6 @@
 A streaming JSON library would not do: it buffers each whole string, and an image is one string.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Generator, Mapping

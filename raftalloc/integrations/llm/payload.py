@@ -1,7 +1,5 @@
 """Tolerant access to provider JSON: a malformed value reads as absent."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 This module works without genai-prices, which `list_prices` loads when a call first needs it.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import math

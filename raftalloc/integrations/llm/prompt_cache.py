@@ -3,8 +3,6 @@
 A wrong prediction only shifts a charge from admission to settlement. Only hashes are kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 

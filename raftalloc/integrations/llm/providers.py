@@ -4,8 +4,6 @@ A request belongs to the first provider whose host or path it matches. The path 
 provider behind a gateway.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import re

@@ -4,8 +4,6 @@ A hook may raise anything, so hooks of ours see whether the request was sent, an
 A transport's response is known only from the exception that carries it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Follow a response as it passes: its usage, its error and the size of its content."""
 
-from __future__ import annotations
-
 import dataclasses
 import operator
 from typing import TYPE_CHECKING, Final

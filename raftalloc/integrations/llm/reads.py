@@ -4,8 +4,6 @@ A permit needs a budget and a concurrency slot as well as the request rate. A re
 is sent without a permit if it lacks only those, since it may fetch work that is already paid for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

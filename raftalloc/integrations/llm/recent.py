@@ -1,7 +1,5 @@
 """A bounded map that threads can share."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final

@@ -3,8 +3,6 @@
 If the error were raised, an SDK would always retry it and then report a connection error.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import shlex

@@ -3,8 +3,6 @@
 Reasoning tokens are billed, but never appear in the stream.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING, Final

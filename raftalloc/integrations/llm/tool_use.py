@@ -1,7 +1,5 @@
 """Count a response's use of hosted tools, whose fees its `usage` leaves out."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -5,8 +5,6 @@ transport ignores proxy variables, connection limits and the SDK's socket option
 libraries have one API but separate classes, so the classes are taken from the client's library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

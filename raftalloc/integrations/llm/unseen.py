@@ -4,8 +4,6 @@ Within a prompt, only known forms of text count as shown, so a new kind of attac
 caution. Outside it, only known references add input, because every server has options of its own.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The format is recognized by its fields, because a gateway's address does not identify it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.integrations.llm.billable import Counts, Details, Part

@@ -5,8 +5,6 @@ cancelled. A *ticket* tracks it, pending or granted. Tools name it by the cluste
 other request has, even after this server restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ After a gap in the log, the table is first reconciled with a listing of the live
 listing need not be a snapshot, because replaying the retained log corrects every later change.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Final
 

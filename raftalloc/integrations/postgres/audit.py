@@ -1,7 +1,5 @@
 """Append the audit trail to the audit_events table."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

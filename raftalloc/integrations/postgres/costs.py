@@ -5,8 +5,6 @@ cursor back, so that the tables keep agreeing with `raftalloc analyze cost`. Row
 may be the only record of the usage that it lost, so they are marked as incomplete instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

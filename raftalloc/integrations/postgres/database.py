@@ -1,7 +1,5 @@
 """The connection to PostgreSQL. This is the only module that imports the driver."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -4,8 +4,6 @@ A step writes its rows and the cursors in one transaction. The transaction first
 revision that the step started from, so it applies at most once, whatever else is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import astuple, dataclass, fields, replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Record the periods that retention removed before they were exported, or that a restore lost."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.integrations.postgres.times import format_time

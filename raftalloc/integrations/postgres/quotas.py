@@ -1,7 +1,5 @@
 """Replace the contents of the quota tables. Unchanged rows are not rewritten."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """The exported tables and their creation. Their SQL comments are the source of the reference page."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

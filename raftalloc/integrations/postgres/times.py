@@ -1,7 +1,5 @@
 """Convert cluster times for `timestamptz` columns."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final

@@ -7,8 +7,6 @@ A restored cluster no longer has the usage that was exported after its backup. T
 and the next ones start at the end of the lost period, which is in the middle of an hour.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final

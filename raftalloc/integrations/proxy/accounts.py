@@ -4,8 +4,6 @@ Every token request carries the caller's token, so the cluster enforces its bind
 rights of its own. The periodic check covers free calls and running streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import math

@@ -1,7 +1,5 @@
 """Describe every budget and list of models that can refuse a caller: those of its quota and of the quotas above."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.quotas_pb2 import (

@@ -1,7 +1,5 @@
 """Check that the body of an LLM request can be metered, and ask its stream for usage."""
 
-from __future__ import annotations
-
 import json
 import re
 from email.message import Message

@@ -1,7 +1,5 @@
 """Track the open calls, and bound the queue and the memory that they take."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

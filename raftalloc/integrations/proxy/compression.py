@@ -1,7 +1,5 @@
 """Decode a gzipped request body as it arrives, in bounded memory."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

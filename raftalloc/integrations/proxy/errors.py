@@ -1,7 +1,5 @@
 """The proxy's own error responses, in the format of the providers."""
 
-from __future__ import annotations
-
 from raftalloc.errors import Forbidden, RaftallocError, Rejected, Unauthenticated
 from raftalloc.integrations.llm.providers import ErrorFormat
 from raftalloc.integrations.llm.refusals import ErrorResponse, describe_error

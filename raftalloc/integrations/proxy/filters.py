@@ -1,7 +1,5 @@
 """Mask a secret in a passing body."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SECRET_LENGTH_MIN: Final = 8

@@ -1,7 +1,5 @@
 """Authenticate each call, read its body and wait for its permit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Exchange the caller's token for the provider's key, and choose the headers that pass."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 

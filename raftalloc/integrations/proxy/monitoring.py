@@ -1,7 +1,5 @@
 """Count, time and trace the proxy's calls. Nothing here holds a path, a header or a body."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager, nullcontext

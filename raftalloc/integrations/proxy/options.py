@@ -1,7 +1,5 @@
 """Parse the upstream options. Errors quote no values, because one could be a misplaced key."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

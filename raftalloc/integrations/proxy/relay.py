@@ -1,7 +1,5 @@
 """Send an admitted call to its upstream, and pass the response on as it arrives."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

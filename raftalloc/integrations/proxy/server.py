@@ -3,8 +3,6 @@
 `Listener` does not fit here: it serves one request for each connection, and evicts busy ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import traceback

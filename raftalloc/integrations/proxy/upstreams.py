@@ -1,7 +1,5 @@
 """The configured upstreams, and the requests that may be sent to them."""
 
-from __future__ import annotations
-
 import enum
 import re
 from dataclasses import dataclass, field

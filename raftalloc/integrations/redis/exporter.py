@@ -4,8 +4,6 @@ Every step replaces the availability keys, so they repair themselves. The stream
 cursor in the status hash. If it cannot, a `Resynchronized` entry tells its readers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The exporter's keys in Redis. This is the only module that imports the driver."""
 
-from __future__ import annotations
-
 import ast
 import re
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Let a function that `requires` decorates read its own allocation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Keep a decorated function's resources until the future that it returned is done."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import weakref

@@ -1,7 +1,5 @@
 """The grant of one call of a decorated function, which may pass to the call's lazy result."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -4,8 +4,6 @@ The first two are wrapped, to see when they end. An object with methods outside 
 as a file or an HTTP response, is returned as it is: its caller may use it without ever ending it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import (
     AsyncGenerator,

@@ -4,8 +4,6 @@ An unused result gives way, and acquires again. An iterator gives way to its own
 keeps its grant, so a request that would stop it is rejected. All of this runs on the loop of the session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import asdict, replace

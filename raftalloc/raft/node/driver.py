@@ -1,7 +1,5 @@
 """Schedule Raft ticks on the event loop in response to events, proposals and deadlines."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

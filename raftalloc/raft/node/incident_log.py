@@ -4,8 +4,6 @@ A replica announces its shutdown or leadership transfer, so that its peers can g
 need not warn.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

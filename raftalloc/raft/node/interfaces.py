@@ -1,7 +1,5 @@
 """Interfaces from `RaftNode` up to the service."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

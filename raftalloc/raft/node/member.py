@@ -5,8 +5,6 @@ outcome is unknown. An exception in `apply` or in Raft stops the node permanentl
 may be partly updated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

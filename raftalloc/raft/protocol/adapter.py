@@ -6,8 +6,6 @@ exposes its variables and operations. A name `_SyncObj__x` is the library's priv
 `version_check` pins the source that this module depends on.
 """
 
-from __future__ import annotations
-
 import _socket
 import socket
 import sys

@@ -6,8 +6,6 @@ docs/internals/consensus.md), wait for a slow event store and pause for a snapsh
 leaves the tick and stops the replica, so no entry is applied twice (S11).
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -15,8 +15,6 @@ Promises survive a crash. Losing a disk during bootstrap leaves a promise that c
 nothing has been committed yet, so the operator can empty all replicas and start again.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final

@@ -8,8 +8,6 @@ is a learner and steps down if it was removed.
 A removed voter may campaign until its removal commits, because it may hold the longest log.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

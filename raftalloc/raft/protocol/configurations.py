@@ -9,8 +9,6 @@ commits and whenever it requests a pre-vote.
 If a log predates incarnations, replace each replica in turn to give it one.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Final
 

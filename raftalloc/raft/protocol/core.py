@@ -5,8 +5,6 @@ critical path. A follower starts its disk write before applying anything. A resp
 a majority commits, applies and notifies callers in the same callback.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft.protocol.adapter import CANDIDATE, FOLLOWER, LEADER, Adapter, Hooks

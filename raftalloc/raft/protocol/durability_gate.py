@@ -6,8 +6,6 @@ term, so they go out during the sync, provided that term is durable. So does a r
 acknowledges no entry, which keeps a leader in office while its followers' disks are slow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 

@@ -21,8 +21,6 @@ Check-quorum uses `raft.election_max_ms` and has no option of its own. A shorter
 healthy leaders, and a longer one would keep clients at a leader that may have been replaced.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft.protocol.adapter import CANDIDATE, FOLLOWER

@@ -12,8 +12,6 @@ response. `Follower` adds the following, with ids from docs/internals/consensus.
 `transport.messages` defines the messages. `next_node_idx` is the AppendEntries response.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError

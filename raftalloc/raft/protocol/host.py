@@ -1,7 +1,5 @@
 """The interface that the protocol needs from the node that runs it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

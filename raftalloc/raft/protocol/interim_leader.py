@@ -8,8 +8,6 @@ As leader it replicates its log, and transfers leadership to the first voter tha
 The election follows the normal rules (Raft paper, 5.4.1).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ Lag is a time, since an entry may hold one command or thousands. Each message fr
 carries its commit index. Once that index is applied, the state is current as of the message's arrival.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ Each AppendEntries broadcast carries a round number, which responses echo. Reads
 a round share the next one, which starts as soon as the current one is confirmed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -15,8 +15,6 @@ such an entry at very different times, so both sides suspend timeouts for `BUSY_
 The same mark announces other long steps, such as a full garbage collection.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

@@ -12,8 +12,6 @@ Safety rules, with their ids from docs/internals/consensus.md:
   no other replica is electable (`interim_leader`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ follower that lost its state requests a snapshot by setting `wants`, the minimum
 AppendEntries responses.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import struct

@@ -1,7 +1,5 @@
 """The temporary file in which a follower collects the leader's snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from itertools import pairwise

@@ -5,8 +5,6 @@ Followers therefore report their lag and the speed of their disk in their respon
 leader's API has been unreachable. A healthy follower omits all three, as do earlier releases.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ release may change. The version is checked at startup, and tests/raft/protocol/t
 names any changed method.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.errors import ConfigError

@@ -5,8 +5,6 @@ leader, it therefore accepts appends, snapshots and vote requests from a few non
 replica certificates. This is why a removed replica's certificate must be revoked.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final

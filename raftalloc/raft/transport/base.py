@@ -1,7 +1,5 @@
 """Base class of `TcpTransport` and `LocalTransport`, compatible with pysyncobj's transport."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

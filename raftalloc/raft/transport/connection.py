@@ -13,8 +13,6 @@ TLS runs over memory buffers, so connections can be rate-limited before the hand
 can share encoded frames.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Protocol
 

@@ -13,8 +13,6 @@ Encoding errors are bugs and raise `AssertionError`. Decoding raises only `BadMe
 unpickles or constructs arbitrary objects.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import groupby
 from operator import itemgetter

@@ -4,8 +4,6 @@
 tests can create and heal partitions.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.raft.transport.base import Transport

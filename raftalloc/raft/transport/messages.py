@@ -6,8 +6,6 @@ bounds. Unknown fields are accepted for forward compatibility. The encoder refus
 fields that are not declared here.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 

@@ -9,8 +9,6 @@ Replicas of this cluster that are not known members get limited access (`accept_
 connections are closed and counted by reason. Host names are resolved on every attempt.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """The production `LogDisk`: local files, written and synced by one background thread."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -5,8 +5,6 @@ checksums stay outside, so torn writes are recognized exactly as in an unencrypt
 bound to its number and its segment's header, and the header is authenticated by its `tag`.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple, replace
 from typing import TYPE_CHECKING
 

@@ -12,8 +12,6 @@ The start after a failed write or sync rewrites the last batch, because the kern
 unwritten pages clean.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, overload

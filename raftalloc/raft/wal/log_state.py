@@ -1,7 +1,5 @@
 """The in-memory Raft state obtained by applying WAL records in order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftalloc.raft.wal.records import (

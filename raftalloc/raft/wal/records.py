@@ -21,8 +21,6 @@ A SEAL follows a segment's last batch. Each batch is synced before the next is w
 last one can be torn.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

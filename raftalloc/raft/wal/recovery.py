@@ -5,8 +5,6 @@ corruption is reported with its file, offset and a remedy. Logs of other replica
 formats are refused.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Write recovered WAL contents as a new log, to put them under another key."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 

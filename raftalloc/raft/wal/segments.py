@@ -15,8 +15,6 @@ and a nonce, so a segment does not depend on deleted predecessors. An invalid la
 torn if it contains an all-zero 512-byte sector and nothing valid follows.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import asdict, dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Time the log's writes, to tell a healthy disk from a slow one and a slow one from a hung one."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ segment has a valid header. When the rename is durable, the previous segment is 
 the first batch written.
 """
 
-from __future__ import annotations
-
 import posixpath
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

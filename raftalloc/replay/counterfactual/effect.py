@@ -1,7 +1,5 @@
 """Measure what relieving a bottleneck would have done to waits and rejections."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 

@@ -9,8 +9,6 @@ its own preemptions. A baseline id is traced back to the original victim, and a 
 forward to its latest replacement.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Final
 

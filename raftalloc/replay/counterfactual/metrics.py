@@ -1,7 +1,5 @@
 """Statistics for one run: wait times, utilization, rejections, preemptions and fairness."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.analytics.fairness import DominantShares, jain_ppm

@@ -1,7 +1,5 @@
 """Backtest a quota adjustment rule: when it would have fired, and with what effect."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final

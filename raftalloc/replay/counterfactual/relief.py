@@ -1,7 +1,5 @@
 """Relieve a bottleneck in a counterfactual run: add capacity, or raise a quota."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

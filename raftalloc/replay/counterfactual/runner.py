@@ -11,8 +11,6 @@ chain is identical until the first difference. After that:
 - Node, quota and leadership changes, including node losses and scaling, happen as recorded.
 """
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ No autoscaler serves a counterfactual run, and its orders would have other IDs t
 register in the log.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Cordon, MergeNode, RegisterNode, RemoveNode

@@ -1,7 +1,5 @@
 """Read-only access to a recorded log, in a data directory or a running cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 

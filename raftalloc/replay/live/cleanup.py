@@ -5,8 +5,6 @@ replay does not start. Other clients' allocations are never ended: a replay node
 left in place.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

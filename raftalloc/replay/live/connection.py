@@ -4,8 +4,6 @@ A replay retries through failures and reports how many attempts failed. It reads
 followers where possible, to keep that load off the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Each batch holds the requests that became due since the last poll. If the cluste
 trace, batches grow to their limits and are sent late, but still in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -6,8 +6,6 @@ log, not from responses. The client retries through leader failures and lost res
 counts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from shlex import quote

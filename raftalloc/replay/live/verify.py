@@ -5,8 +5,6 @@ belong to an acknowledged request. A request's members have consecutive ids, so 
 request suffices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Each variant is a fresh offline replay of the same tasks and fleet. The first is
 Preemption is included only if the trace has more than one priority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -6,8 +6,6 @@ and the cloud: it calls `ScalePool` as soon as that would change anything, regis
 after a fixed delay, and confirms removals at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Any, Final

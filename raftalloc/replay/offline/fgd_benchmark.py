@@ -11,8 +11,6 @@ the paper. Also as in the paper, `fgd` is given the trace's demand mix in advanc
 learns it from live allocations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """End tasks at their real run time, and measure waits per job."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from typing import Final

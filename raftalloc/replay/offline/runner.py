@@ -9,8 +9,6 @@ Preempted tasks lose their progress, so their usage since the grant counts as wa
 the cluster requeues the task behind its preemptor ("requeue"); or the task is dropped ("end").
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from time import perf_counter

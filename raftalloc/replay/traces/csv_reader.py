@@ -1,7 +1,5 @@
 """Stream the data rows of a delimited file, skipping what spreadsheets and people add."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """Read dates as spreadsheets write them. The whole file shows whether the day or the month is first."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import date

@@ -1,7 +1,5 @@
 """Parse a replay's fleet from a node CSV file or a `uniform:N,cpu=64,memory=96` spec."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Detect a trace's format and read its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Find a table's header row, separator and columns."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Explain before a replay which parts of a trace match nothing in the fleet."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

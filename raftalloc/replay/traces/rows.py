@@ -1,7 +1,5 @@
 """Parse the cells of a table row. Errors name the file, line and column."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

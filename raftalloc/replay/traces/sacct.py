@@ -1,7 +1,5 @@
 """Parse the output of Slurm's `sacct -P`. A job becomes a gang with one equal task per node."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator

@@ -8,8 +8,6 @@ a fraction of capacity. It assumes that tasks start on submission: each adds cou
 time until it ends or the last submission arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter

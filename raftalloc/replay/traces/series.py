@@ -1,7 +1,5 @@
 """Read a demand series from a table of times and values."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from itertools import chain, islice

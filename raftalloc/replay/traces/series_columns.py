@@ -1,7 +1,5 @@
 """Choose the time and value columns of a demand series."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Sequence

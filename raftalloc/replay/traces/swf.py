@@ -4,8 +4,6 @@ A line has 18 numbers, with -1 for unknown values. Memory is in KB per processor
 say how processors were spread over nodes, so a job becomes a gang with one task per processor.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -9,8 +9,6 @@ Published traces use different priority scales. The `qos` column selects the map
 Other traces can use the names LOW, MEDIUM, HIGH and CRITICAL. An empty cell means MEDIUM.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The record that every trace format is converted to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final

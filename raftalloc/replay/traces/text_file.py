@@ -1,7 +1,5 @@
 """Stream the lines of a UTF-8 file or pipe, which may be gzipped."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import logging

@@ -1,7 +1,5 @@
 """Convert trace tasks to Allocate commands in submission order."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

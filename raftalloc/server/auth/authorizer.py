@@ -4,8 +4,6 @@ The replica that serves a call authorizes it, so a follower forwards credentials
 reads are authorized against the current state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final

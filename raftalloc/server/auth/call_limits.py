@@ -1,7 +1,5 @@
 """Limit each principal's calls per second, without ending the work that it already has."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final
 

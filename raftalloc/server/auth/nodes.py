@@ -1,7 +1,5 @@
 """Confine a node principal, which may register nodes but not manage them, to its own nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Combine the replicated bindings with the `[roles]` section of the configuration."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

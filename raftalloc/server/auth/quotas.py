@@ -1,7 +1,5 @@
 """Check the values in a quota change, a rate limit or a budget delegation against the caller's scope."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Servicers leave out whole rows. This module handles what remains: the fields in 
 data mentions another's, such as a preemptor or the request that capacity is held for.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 

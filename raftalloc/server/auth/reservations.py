@@ -1,7 +1,5 @@
 """Bound the protection from preemption that reservations give without `non-preemptible`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING

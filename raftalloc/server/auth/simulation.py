@@ -1,7 +1,5 @@
 """Confine hypothetical commands, from Explain and WhatIf, to the caller's scope."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.access.authority import Authority, Grant

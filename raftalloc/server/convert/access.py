@@ -1,7 +1,5 @@
 """Convert the messages of the Access service."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@ A batch that is very small or cannot be spliced, such as one with idempotency ke
 invalid request, is parsed row by row instead. Both ways give the same commands.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from operator import concat
 from typing import TYPE_CHECKING, Any, cast

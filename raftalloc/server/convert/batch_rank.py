@@ -7,8 +7,6 @@ Concatenated protobuf messages parse as one, in which a repeated field collects 
 of them (Protocol Buffers, "Encoding"). One call into C therefore reads every priority.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError

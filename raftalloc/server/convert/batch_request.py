@@ -19,8 +19,6 @@ small, unusual or invalid. `_parse_message` handles every batch and words the er
 same commands.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final

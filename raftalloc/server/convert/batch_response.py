@@ -21,8 +21,6 @@ The second half of the module, from `fill_columns`, is independent of the first.
 allocations as an `AllocationColumns` message.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple

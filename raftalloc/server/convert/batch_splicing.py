@@ -8,8 +8,6 @@ Buffers, "Encoding", Last One Wins):
                                            The *suffix* depends only on the form and the placement.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final

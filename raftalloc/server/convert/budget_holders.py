@@ -4,8 +4,6 @@ An account keeps only totals. So the allocations are ranked by an estimate that 
 columns, and the core's own rule then gives the amounts of the first few.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Validate the readings of GPUs in a heartbeat."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.fleet.cards import CardFill

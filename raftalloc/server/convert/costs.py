@@ -4,8 +4,6 @@ The API gives a price in micros (millionths of the currency unit), with an optio
 (millionths of a micro). The core stores one number of picos.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ therefore has a precomputed format string, such as `{"node_id":%s}`, and one wri
 returns the field's JSON text.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import lru_cache
@@ -20,14 +18,14 @@ from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
 from raftalloc.core.model.cluster.access import TokenIssued
+from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.quantities import Vector
 from raftalloc.service.fsm.indexing import event_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from dataclasses import Field
 
-    from raftalloc.core.model.commands import Constraint
-    from raftalloc.core.model.quantities import Vector
     from raftalloc.service.watch.subscriptions import LoggedEvent
 
 EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(events.Event))
@@ -78,23 +76,21 @@ def _encode_constraints(value: Iterable[Constraint]) -> str:
     )
 
 
-# Common field types bypass JSONEncoder, whose overhead dominates for small values. The keys must
-# match the annotation text of the event fields.
-_WRITERS: Final[dict[str, Callable[[Any], str]]] = {
-    "int": str,
-    "str": encode_basestring,
-    "Vector": _encode_vector,
-    "tuple[str, ...]": _encode_strings,
-    "tuple[Constraint, ...]": _encode_constraints,
+# Common field types bypass JSONEncoder, whose overhead dominates for small values.
+_WRITERS: Final[dict[object, Callable[[Any], str]]] = {
+    int: str,
+    str: encode_basestring,
+    Vector: _encode_vector,
+    tuple[str, ...]: _encode_strings,
+    tuple[tuple[str, str], ...]: _encode_pairs,
+    tuple[Constraint, ...]: _encode_constraints,
 }
 
 
 def _select_writer(event_field: Field[Any]) -> Callable[[Any], str]:
-    annotation = str(event_field.type)
-    if annotation in _WRITERS:
-        return _WRITERS[annotation]
-    is_keyed_by_name = annotation.startswith("tuple[tuple[str")
-    return _encode_pairs if is_keyed_by_name else _json
+    if event_field.name == "labels":  # They are shown as a list of pairs.
+        return _json
+    return _WRITERS.get(event_field.type, _json)
 
 
 class _JsonTemplate:

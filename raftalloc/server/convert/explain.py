@@ -5,8 +5,6 @@ to block it. A remedy (`Change` in the API) is an action that removes blockers. 
 and this module words them.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Order a batch for first-fit-decreasing packing, before it is written to the log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ and the rules know nothing of this. Call `place` on each converted request. The 
 fleet, so a retry may convert to another command than its first attempt; see `other_placement`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

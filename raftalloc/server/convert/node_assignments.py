@@ -1,7 +1,5 @@
 """Convert the calls of an external scheduler, such as Kubernetes, that chooses nodes itself."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2

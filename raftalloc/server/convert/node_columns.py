@@ -1,7 +1,5 @@
 """Render a page of nodes as columns, without creating a message for each."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@
 *roles* are groups of members with their own resources. *Scorers* are weighted placement policies.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.config.options import WEIGHT_MAX

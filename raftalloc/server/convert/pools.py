@@ -4,8 +4,6 @@ An *elastic* pool has a node template, from which the autoscaler adds nodes. An 
 one node. An allocation is *misplaced* if its node's pool excludes it, or it asked for another pool.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, cast

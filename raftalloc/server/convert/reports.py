@@ -1,7 +1,5 @@
 """Convert the requests and results of usage reports and allocation history."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE

@@ -15,8 +15,6 @@ A batch that repeats an earlier one's requests costs one lookup in `_lists`. Oth
 built from `_commands`, and only the requests that are missing there are parsed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ A *conditional* reservation is booked when its trigger fires. A *standing* one h
 the quotas in `shared_with` use a reservation without naming it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

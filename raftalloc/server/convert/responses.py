@@ -4,8 +4,6 @@ A request for `count` allocations has that many *members*. A *blocker* is one re
 cannot start.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final

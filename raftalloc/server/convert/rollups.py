@@ -1,7 +1,5 @@
 """Convert queries and results of rollups: usage history, summed by time and dimension."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.analytics.rollups.measures import (

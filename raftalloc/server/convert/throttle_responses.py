@@ -1,7 +1,5 @@
 """Build the responses of the Throttle service. `throttle_requests` defines the terms."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 

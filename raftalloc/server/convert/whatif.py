@@ -4,8 +4,6 @@ A what-if query applies a list of writes, its *steps*, to a copy of the state. A
 or fencing token is filled in from that copy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2

@@ -5,8 +5,6 @@ the state. It needs no servicer method: `servicers.writer` makes one from its ro
 converts the request when it is a step of a what-if query, which simulates writes (see `whatif`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 

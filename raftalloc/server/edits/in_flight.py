@@ -3,8 +3,6 @@
 An edit is merged with the applied state, so it must wait for the writes of the same object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final

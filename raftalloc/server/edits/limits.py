@@ -1,7 +1,5 @@
 """Resolve a rate limit's patch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2 as pb

@@ -1,7 +1,5 @@
 """Let a bare date name a price that is stored at midnight UTC, as the dates of files are."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1.analytics_pb2 import PricePatch, TokenRate

@@ -1,7 +1,5 @@
 """Merge a provider's list prices into the cluster's price list."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Merge prices into a list without changing past bills: a changed price applies from now."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from typing import TYPE_CHECKING

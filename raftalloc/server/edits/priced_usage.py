@@ -1,7 +1,5 @@
 """Tell a first price, which also prices the past, from one that would change a past bill."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Resolve a patch of the price list."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.analytics_pb2 import EditPricesResponse, PriceList, TokenRate

@@ -1,7 +1,5 @@
 """Resolve a quota's patch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.quota_fields import FIELDS, FieldType

@@ -3,8 +3,6 @@
 They are removed, not ignored: a reporter that resumes must register again, and is then checked.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.machine_identity import BOOT_ID, HOSTNAME, card_uuids

@@ -1,7 +1,5 @@
 """Rewrite the cards of a discovery report, so that allocated device numbers keep their cards."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.gpu_cards import CARD_MEMORY_ATTRIBUTE, MEMORY_ATTRIBUTE, card_attributes

@@ -1,7 +1,5 @@
 """Keep one machine, or one card, from being offered by two nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.machine_identity import (

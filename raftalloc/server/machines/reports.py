@@ -5,8 +5,6 @@ offered, and removes nothing that another running program has. No report takes a
 node, or from an allocation.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 

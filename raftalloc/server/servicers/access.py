@@ -1,7 +1,5 @@
 """The Access service: roles, bindings, tokens and revocation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import access_pb2 as pb

@@ -1,7 +1,5 @@
 """The Admin service: replica status, leadership, snapshots, rules upgrades and recovery."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol

@@ -4,8 +4,6 @@ The servicer validates a request and adds the little that the analysis needs fro
 analysis itself runs in the rollup worker (`worker/analysis_tasks.py`), confined to the caller's scope.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.message import Message

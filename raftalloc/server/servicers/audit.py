@@ -1,7 +1,5 @@
 """The Audit service: read and export the audit trail."""
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final

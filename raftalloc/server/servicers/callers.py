@@ -4,8 +4,6 @@ The stored outcome does not name its caller, but the log entry of the first atte
 `Origin.sequence`, which no decision reads for a command with a key.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

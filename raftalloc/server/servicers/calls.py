@@ -1,7 +1,5 @@
 """The Calls service. `transport.multiplex` runs the calls on its streams."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import calls_pb2

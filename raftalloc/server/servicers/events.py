@@ -1,7 +1,5 @@
 """The Events service: read and watch this replica's copy of the event log."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import astuple
 from typing import TYPE_CHECKING

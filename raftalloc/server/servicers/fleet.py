@@ -1,7 +1,5 @@
 """The Fleet service: manage nodes and cluster-wide resource providers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Serve calls that set `at_index` or `at_time_ms` from a query worker, on any replica."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -4,8 +4,6 @@ Finding them scans the allocation table, so a token bucket limits the scans to a
 leader's time. Beyond it, a reply repeats the caller's last result, and is marked as stale.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from functools import lru_cache
 from itertools import islice

@@ -5,8 +5,6 @@ it with KEY_REUSED, which changes nothing. By then the first attempt has been ap
 still in flight when the retry arrived. Its outcome replaces the rejection, and other calls pay nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 

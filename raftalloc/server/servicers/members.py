@@ -1,7 +1,5 @@
 """The membership methods of the Admin service."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Complete the balances of new budgets, on the leader. See `core.quota.earlier_spending`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The Notices service. See protos/raftalloc/api/v1/notices.proto."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """State in a response which drain or maintenance will end an allocation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import types_pb2

@@ -1,7 +1,5 @@
 """Add to a past decision how its request's wait ended, and what it first waited for."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 

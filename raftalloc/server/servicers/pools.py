@@ -1,7 +1,5 @@
 """The Pools service: shared, dedicated and elastic pools."""
 
-from __future__ import annotations
-
 from copy import copy
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The Queue service: scheduler settings and pending requests."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import queue_pb2

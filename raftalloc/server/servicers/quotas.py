@@ -1,7 +1,5 @@
 """The Quotas service: hierarchical limits on the resources held by each agent type."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final

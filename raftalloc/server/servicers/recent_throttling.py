@@ -3,8 +3,6 @@
 A limit can refuse a large call while it has tokens left, so its levels do not show this.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The Reservations service: hold capacity for a future time window."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING

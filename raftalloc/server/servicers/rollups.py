@@ -1,7 +1,5 @@
 """Serve reads from the rollup worker, confined to the caller's scope."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final

@@ -3,8 +3,6 @@
 A call whose reply is held leaves admission, and counts towards neither load nor latency.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.multiplex import REPLY_WAIT, REPLY_WAIT_MS_MAX

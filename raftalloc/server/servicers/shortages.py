@@ -1,7 +1,5 @@
 """Add one line for each shortage to a reply: the resource, its holders and its pending requests."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 

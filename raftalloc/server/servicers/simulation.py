@@ -1,7 +1,5 @@
 """The Simulation service. The steps run in the query worker (`worker/whatif.py`)."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

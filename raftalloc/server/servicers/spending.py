@@ -4,8 +4,6 @@ Patterns and bills come from the rollup worker and are cached. A reader waits br
 and otherwise gets the previous ones, so neither a scrape nor `quota show` depends on the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import astuple

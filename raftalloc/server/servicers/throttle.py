@@ -1,7 +1,5 @@
 """The Throttle service. See protos/raftalloc/api/v1/throttle.proto."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The Usage service: current utilization, and the reports and time series of the rollups."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2

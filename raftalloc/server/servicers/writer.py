@@ -1,7 +1,5 @@
 """The write path shared by all servicers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final

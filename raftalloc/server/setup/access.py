@@ -1,7 +1,5 @@
 """Custom roles, bindings, the default role and limits of principals. Tokens have no file form."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Revoked certificates and former principals. A cluster cannot forget either, so neither is pruned."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Derive the JSON Schema for editors from the schema that validates files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Static nodes and providers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

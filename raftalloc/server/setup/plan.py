@@ -7,8 +7,6 @@ quotas and the caller's own right to manage access. A scoped administrator prune
 and rate limits below its own quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

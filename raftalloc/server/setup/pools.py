@@ -1,7 +1,5 @@
 """Pool definitions. A node joins a pool through its `pool` attribute."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftalloc.api.v1 import fleet_pb2, pools_pb2

@@ -3,8 +3,6 @@
 The file is sent as one patch, which the leader dates and merges. A plan previews that merge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The scheduling policy: `queue`, and the keys of `policies` that stand for its options."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Quotas and their budgets, which change in one atomic write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from decimal import Decimal

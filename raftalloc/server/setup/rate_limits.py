@@ -1,7 +1,5 @@
 """Rate limits: `rate_limits`, and those that `policies.throttling.api_rate_limit` implies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 

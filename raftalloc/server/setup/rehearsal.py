@@ -1,7 +1,5 @@
 """Try reservations on an idle copy of the planned set-up, before anything is written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Named reservations. They are identified as QUOTA/NAME, which a file may shorten to NAME."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The handlers in the order in which their sections are written, and the export of them all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ It uses private grpcio functions. If their signatures change, the server falls b
 slower accept loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import TYPE_CHECKING, Any, Final

@@ -9,8 +9,6 @@ The window alone would leave the leader idle when its disk or its followers are 
 admits a further call whenever it fires on time, which shows that the loop had little else to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from functools import partial

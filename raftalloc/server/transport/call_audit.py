@@ -1,7 +1,5 @@
 """Put the calls that cause no command of their own in the audit trail."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Derive the connection limit from the descriptor limit, and report when it is reached."""
 
-from __future__ import annotations
-
 import os
 import resource
 from contextlib import suppress

@@ -7,8 +7,6 @@ on which it refused a call. Status, health and recovery calls are not refused, s
 grpcio cannot close one connection, so its socket is found by the peer's address and shut down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -5,8 +5,6 @@ Frequent calls share one `Calls.Multiplex` stream, on which background calls wai
 Forwarding costs a hop more than a redirect, but lets plain gRPC clients use any replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final

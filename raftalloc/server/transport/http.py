@@ -8,8 +8,6 @@ Each connection serves one GET or HEAD request, limited to 8 KiB of headers and 
 connections, the oldest is closed.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import TYPE_CHECKING, Final
 

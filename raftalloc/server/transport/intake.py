@@ -9,8 +9,6 @@ A call is a generator (see `service.steps`), and has no task or timer of its own
 calls, and knows nothing of messages, the state or Raft.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextvars import copy_context

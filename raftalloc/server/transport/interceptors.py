@@ -5,8 +5,6 @@ replica, because servicers never modify state. An exception in `apply` does stop
 `raft/node/member.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar

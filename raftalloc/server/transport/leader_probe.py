@@ -8,8 +8,6 @@ A slow answer does not count as an outage. The port is unreachable only if it al
 connection, which the leader's kernel does however busy its process is.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Limit the long polls on a replica, and end them when their silence would mislead the callers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar

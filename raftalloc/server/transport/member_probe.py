@@ -8,8 +8,6 @@ Without such a successor, the leader keeps serving and leases expire as usual: t
 closed only between the replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@ shedding, metrics and tracing need no second implementation. Frequent calls go t
 and the others get a task. A stream has one task that reads and one that writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

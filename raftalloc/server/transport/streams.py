@@ -1,7 +1,5 @@
 """Process a request stream with bounded concurrency, responding in request order."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Spread a burst from many connections over event loop iterations, so that Raft keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -8,8 +8,6 @@ gRPC's reader handles all queued completions, whatever it reads, so the other by
 If a release renames that reader, nothing here applies, and a test fails.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Build the parts of a replica that keep the audit trail."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 

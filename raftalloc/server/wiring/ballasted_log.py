@@ -1,7 +1,5 @@
 """Keep the Raft log writable on a full disk, with the space of the ballast. A sync is never retried."""
 
-from __future__ import annotations
-
 import shutil
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Settings come from the first leader's configuration file. After bootstrap they a
 so an edit of the file takes effect only through `raftalloc apply --all`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model import commands

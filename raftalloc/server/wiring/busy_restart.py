@@ -4,8 +4,6 @@ Without a leader, each client would complete a TLS handshake with every replica 
 delay the votes, so the election repeats. A closed port costs next to nothing.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.telemetry.logs import get_logger

@@ -6,8 +6,6 @@ Each component joins an exit stack as soon as it opens, so components close in r
 startup fails partway.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The settings and system interfaces from which a replica is built."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

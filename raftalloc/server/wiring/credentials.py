@@ -1,7 +1,5 @@
 """Load a replica's TLS credentials and keep them current."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import TYPE_CHECKING, Final
 

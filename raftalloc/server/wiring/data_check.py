@@ -1,7 +1,5 @@
 """Check a replica's data directory while another process may be serving it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

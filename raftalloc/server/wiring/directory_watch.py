@@ -3,8 +3,6 @@
 The Raft log checks its own file after every sync. This covers the event store, and an idle replica.
 """
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Final
 

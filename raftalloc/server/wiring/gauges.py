@@ -1,7 +1,5 @@
 """Connect the gauges of `telemetry.state_gauges` to a replica's components."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft.membership import voter_ids

@@ -1,7 +1,5 @@
 """Wrappers that record latency metrics for Raft, the log disk and the event store."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypeVar
 
 from raftalloc.errors import DataDirectoryError

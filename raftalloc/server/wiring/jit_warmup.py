@@ -5,8 +5,6 @@ hundreds of MB, so a separate process does it, once for all replicas of an insta
 or without numba, the slow path makes identical decisions.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

@@ -5,8 +5,6 @@ that /readyz, /metrics and Admin/Status can report the cause. The data directory
 be replaced before the next start (docs/troubleshooting.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

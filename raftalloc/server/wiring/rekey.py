@@ -10,8 +10,6 @@ rewriting them in place would leave the old bytes in segments and in RocksDB's f
 After a crash, the next start discards an uncommitted copy and finishes installing a committed one.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

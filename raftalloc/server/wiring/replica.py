@@ -3,8 +3,6 @@
 components -> servicers -> dispatcher -> gRPC (`main`) or in-process calls (`embedded`)
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Writes run in a thread. One that fails is logged and retried, and never stops the replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Notice a slow or hung disk. Raft goes on without such a replica, so nothing else shows it."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 

@@ -5,8 +5,6 @@
 The log carries no trace context, so `apply` is traced only on the replica that proposed the entry.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

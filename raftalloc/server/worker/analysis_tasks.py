@@ -1,7 +1,5 @@
 """Run an analysis in the rollup worker. `AnalyticsServicer` sends the arguments."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 On a large cluster, decoding a copy and rebuilding its indexes takes far longer than the simulation.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

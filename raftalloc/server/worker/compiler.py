@@ -3,8 +3,6 @@
 The process also exits when its input is closed, so that it never outlives its replica.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

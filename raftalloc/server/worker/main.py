@@ -8,8 +8,6 @@ EVENTS_DIRECTORY itself and gets event blocks from the replica. It runs at low p
 memory limit, and exits when its input closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -3,8 +3,6 @@
 `server.worker_errors` carries their exceptions back to the replica.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, cast
 
 from raftalloc.api.v1 import admin_pb2

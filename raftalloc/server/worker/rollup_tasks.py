@@ -4,8 +4,6 @@ Each takes a `Reader` and the caller's arguments, and returns a value that msgpa
 serialized response, so that the replica's event loop builds no rows.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 

@@ -7,8 +7,6 @@ The replica (`service/rollups/`) sends msgpack frames [method, arguments] over a
 worker exits without saving. Otherwise it saves a checkpoint and exits when its input closes.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

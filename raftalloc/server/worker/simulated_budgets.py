@@ -1,7 +1,5 @@
 """Give the budgets that a simulation adds their earlier spending, real and simulated, as the leader would."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any

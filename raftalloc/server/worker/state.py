@@ -1,7 +1,5 @@
 """The read-only state that servicers use in the query worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.codec.entries import CHAIN_START

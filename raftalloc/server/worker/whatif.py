@@ -1,7 +1,5 @@
 """Run what-if simulations on a fork of the query worker's state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final

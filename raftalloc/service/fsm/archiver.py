@@ -8,8 +8,6 @@ return is reported like a failure, and does not delay shutdown.
 A revocation is archived at once, so that a restore can repeat it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -14,8 +14,6 @@ successor would still see the whole gap. After a full restart, the first leader 
 wall clocks.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 

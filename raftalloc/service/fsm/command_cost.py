@@ -3,8 +3,6 @@
 Only the admission of calls depends on it, and no decision does.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 DECAY: Final = 0.9

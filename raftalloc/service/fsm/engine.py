@@ -14,8 +14,6 @@ For backpressure, the proposer awaits `wait_for_capacity` and no entry is applie
 `has_capacity` is false, so slow followers also slow the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

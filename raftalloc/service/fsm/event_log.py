@@ -5,8 +5,6 @@ gap records the hash chain at both ends so that fetched blocks can be verified. 
 gap are hidden until it is filled. The gap list is stored atomically with the blocks that fill it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Final

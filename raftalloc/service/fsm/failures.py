@@ -4,8 +4,6 @@ The objects come from the local variables in the traceback. That covers every ti
 pass, and costs nothing until something fails.
 """
 
-from __future__ import annotations
-
 import traceback
 from typing import TYPE_CHECKING, Final
 

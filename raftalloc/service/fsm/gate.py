@@ -11,8 +11,6 @@ The applied index advances only when an entry is complete. The simulator uses a 
 that faults arrive in the middle of entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections import deque

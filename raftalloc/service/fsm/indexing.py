@@ -10,8 +10,6 @@ positives on lookup. A resize also adds `resized/<id>`, so an allocation's final
 without reading all its renewals.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """Load the fast-path kernel from numba's disk cache, without ever compiling it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ The renewals of separate holders are none. Their RPCs cost far more than their d
 loading the kernel would delay them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import numpy as np

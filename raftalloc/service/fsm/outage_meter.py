@@ -9,8 +9,6 @@ Only the excess over `LATENCY_SECONDS` counts. Time therefore passes even for a 
 again and again, and abandoned leases still expire.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

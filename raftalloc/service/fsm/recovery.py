@@ -7,8 +7,6 @@ If deciding a stored batch again gives different bytes (see `replay`), recovery 
 the snapshot and folds the stored events.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass

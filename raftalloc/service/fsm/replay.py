@@ -5,8 +5,6 @@ than deciding a batch on the fast path. `Replayer` therefore decides batches aga
 results: identical events imply an identical state.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import numpy as np

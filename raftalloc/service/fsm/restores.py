@@ -7,8 +7,6 @@ jumps to the same number. The transport refuses a peer whose term is far from it
 them is empty.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.audit.losses import Loss, find_loss

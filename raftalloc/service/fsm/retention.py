@@ -10,8 +10,6 @@ found by binary search. A consumer that must see every block, such as the archiv
 Free disk space plays no part. Reads of pruned indices raise `Compacted`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

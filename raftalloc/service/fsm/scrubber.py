@@ -4,8 +4,6 @@ A compaction that meets damage stops all writes. Finding damage therefore suspen
 leaves the file `db/DAMAGED` until a pass succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ share one result.
 Copying the state at once would stall the event loop, and forking is unsafe with threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from collections import deque

@@ -9,8 +9,6 @@ Age counts both in log entries, which bounds the replay, and in time, which lets
 delete small parts.
 """
 
-from __future__ import annotations
-
 from math import sqrt
 from typing import TYPE_CHECKING, Final, NamedTuple
 

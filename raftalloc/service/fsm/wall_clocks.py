@@ -3,8 +3,6 @@
 A delayed report makes a clock look slow, never fast, so delays cannot step cluster time forward.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:

@@ -6,8 +6,6 @@
 Nothing here affects allocation, so a failure is logged and tried again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from functools import partial

@@ -8,8 +8,6 @@ A `past_states_wanted` message has a `request` number, which the `past_states` m
 0.4.0 do not answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count, pairwise

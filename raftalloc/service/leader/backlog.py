@@ -17,8 +17,6 @@ releases is essential, but waits with HIGH calls, and does not count against sma
 calls. Batches that wait to be parsed count only against other batches.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from itertools import accumulate

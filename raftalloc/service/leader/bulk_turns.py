@@ -9,8 +9,6 @@ A call is recognised as urgent only some iterations after it arrives. While urge
 frequent, that many iterations separate the turns, so that the call waits for just one of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Final

@@ -7,8 +7,6 @@ A follower sends `calls_report` (`id`, `entry`) to the leader until it answers `
 Delivery is at least once: a change of leader can repeat a report.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ others only keep a watch valid, and follow the pace of load reports. Everything 
 state, so a new leader continues after one round.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING
 

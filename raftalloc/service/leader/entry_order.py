@@ -11,8 +11,6 @@ behind these earlier calls:
 - batches and infrequent commands, which keep their positions among all other calls.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.core import work

@@ -4,8 +4,6 @@ Each reporter counts how long its cards have been idle, so no report is logged, 
 everything again after one round. The leader never extrapolates: without reports, no time passes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np

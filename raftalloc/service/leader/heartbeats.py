@@ -23,8 +23,6 @@ The whole fleet therefore costs at most six entries a minute. Logged values are 
 so a new leader continues where the previous one stopped.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.decide.node_load import used_from_outside

@@ -4,8 +4,6 @@ The limit is far above the rate of real grants. Only a flood of large job arrays
 IDs when they are queued, can reach it. See `core.model.cluster.restores`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.cluster.restores import ISSUED_PER_MS_MAX

@@ -1,7 +1,5 @@
 """Decide whether a log entry must first extend leases by the leader's stalls."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine

@@ -4,8 +4,6 @@ Each rank is shed at its own share of the limit. Within a rank, the principals t
 are shed first: the others have some headroom, which ends below the share of the next rank.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 HEADROOM: Final = 0.24

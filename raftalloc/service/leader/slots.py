@@ -1,7 +1,5 @@
 """A concurrency limit for calls with or without a task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from contextlib import asynccontextmanager

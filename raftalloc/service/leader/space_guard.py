@@ -8,8 +8,6 @@ The refusal is `Overloaded`, which every client retries until its deadline. It n
 log, so it does not depend on the rules version.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, Protocol
 

@@ -1,7 +1,5 @@
 """The leader's background loop: establish leadership, fire timers and detect lost nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -10,8 +10,6 @@ earmarks of waiters that poll, so their number is capped, and a log entry takes 
 12 `Acquire` attempts of each priority.
 """
 
-from __future__ import annotations
-
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -5,8 +5,6 @@ two log entries, one to join the queue and one for the grant. A retry that the l
 without an entry is not counted in metrics or reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING

@@ -20,8 +20,6 @@ A diverged replica marks its directory. Its process stays up to report the cause
 would simply restart it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum

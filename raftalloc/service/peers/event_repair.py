@@ -12,8 +12,6 @@ Messages:
   the page starts at the requested block or the sender cannot supply earlier ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

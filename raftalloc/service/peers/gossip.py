@@ -15,8 +15,6 @@ messages are dropped, since no single message is essential.
     l   whether disk space is low (`space_guard.py`)
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ A leader first raises older data to the previous release's rules, which every su
 It switches to a newer version once all members report it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.commands import SwitchRules

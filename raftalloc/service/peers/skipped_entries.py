@@ -18,8 +18,6 @@ During a pause, budgets are charged and renewed but preempt nothing. Rate limits
 holds do not expire and breakers do not recover. Every replica must run 0.3.0 or later.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raftalloc.core.model.cluster.recovery import PAUSE_PREFIX

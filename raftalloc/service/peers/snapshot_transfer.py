@@ -8,8 +8,6 @@ Only the state is sent, because it is much smaller than the history. `event_repa
 rest. Open event streams end with `UNAVAILABLE`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

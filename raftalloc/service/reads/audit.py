@@ -4,8 +4,6 @@ A call examines a bounded number of blocks, and gives way to log entries every f
 Searches for infrequent kinds use a secondary index, which skips the blocks of grants.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read the blocks of the audit trail in either direction, from the archive and the event store."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from itertools import chain

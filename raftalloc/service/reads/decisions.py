@@ -4,8 +4,6 @@ An event is identified by its log index and its sequence number within the entry
 the state after the previous entry plus the earlier events of its own entry.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 

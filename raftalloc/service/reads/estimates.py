@@ -9,8 +9,6 @@ When a request starts, the error of this replica's first estimate for it is reco
 Estimates are not logged because they can be recomputed from the log.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol

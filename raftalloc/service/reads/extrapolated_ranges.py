@@ -4,8 +4,6 @@ On a busy cluster, the simulations reach only seconds ahead and are outdated bef
 again. The same traffic gives a good measure of how fast the queue moves.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple

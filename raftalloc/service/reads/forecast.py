@@ -9,8 +9,6 @@ duration, since holders normally renew; and preemption and reclaim stop once the
 past its minimum run time, since victim searches would dominate the simulation.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 

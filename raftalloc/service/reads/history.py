@@ -3,8 +3,6 @@
 Active allocations are read synchronously from the state through `core.query.views`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Find how far back past states can be rebuilt."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ On a busy cluster, a minute of events takes a worker seconds to replay, while th
 fraction of a second. Replay is still preferred for a few events, because a copy costs the replica work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -9,8 +9,6 @@ Cancelling a caller does not cancel the work, and a long replay pauses before th
 retry reuses the worker's progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

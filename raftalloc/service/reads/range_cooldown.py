@@ -1,7 +1,5 @@
 """Limit the CPU share of start ranges, which take seconds to simulate on a large cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.service.reads.forecast import HYPOTHETICAL

@@ -5,8 +5,6 @@ This runs in a query worker, which holds one state at a time and reads only snap
 the result is either exact or an error.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raftalloc.core.codec import entries

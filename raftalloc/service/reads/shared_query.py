@@ -5,8 +5,6 @@ A result that outlasts its callers is kept until one returns for it, whatever ot
 retry on a busy machine would start afresh and time out too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

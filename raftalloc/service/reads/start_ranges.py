@@ -25,8 +25,6 @@ intervals between their starts, and ends by any planned start. There is no such 
 - if the sample is older than the period that it covers.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from dataclasses import dataclass, field, replace

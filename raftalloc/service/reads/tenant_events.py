@@ -4,8 +4,6 @@ Most events name an allocation but not its tenant. The owner comes from the stat
 live, and afterwards from the event that created it.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import islice

@@ -1,7 +1,5 @@
 """Find the life-cycle events of one workflow or agent through the event store's index."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ cluster.
 A fork limits its entries and events; `past_states.py` also enforces a time limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ A gap shows as a page that does not extend the fold's hash chain. Rollups that a
 wait for event repair. Incomplete ones keep looking for a more complete copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

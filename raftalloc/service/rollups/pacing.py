@@ -8,8 +8,6 @@ each page delays commits. It runs at full speed again when the load ends, or a q
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Fetch the recent work from the rollup worker, for start ranges."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import astuple

@@ -9,8 +9,6 @@ A `rollups_wanted` message names a `step`. The `rollups` message with the same `
 The result is absent if the step failed. Replicas that predate the rollups do not answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """A handle to the rollup worker (`server/worker/rollups.py`), which starts on first use."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple
 

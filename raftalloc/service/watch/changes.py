@@ -5,8 +5,6 @@ it on another leader misses nothing. An entry costs time for its events, not for
 and the intake loop answers all the calls that it wakes in one batch.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 

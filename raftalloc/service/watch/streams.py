@@ -5,8 +5,6 @@ current head, reads the store up to exactly that index, and continues with the l
 meanwhile. The handover leaves no gaps or duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final

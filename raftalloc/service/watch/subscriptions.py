@@ -8,8 +8,6 @@ Each stream has a bounded `StreamBuffer` and a set of `StreamFilters` that can c
 open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from dataclasses import dataclass, field

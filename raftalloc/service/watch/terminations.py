@@ -1,7 +1,5 @@
 """Remember the latest terminations, so that a holder's notice need not wait for the event store."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 

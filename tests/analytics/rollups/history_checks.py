@@ -1,7 +1,5 @@
 """Sum the allocation history and its CSV, and compare them with the usage that is billed."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections import Counter

@@ -1,7 +1,5 @@
 """Fold test logs into rollups, in memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

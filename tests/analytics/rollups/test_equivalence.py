@@ -1,7 +1,5 @@
 """Rollup queries equal a replay of the events, over any period of a random log."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

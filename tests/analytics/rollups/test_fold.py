@@ -1,7 +1,5 @@
 """Each rule of the fold, on a small log with a known answer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.analytics.rates import MAX, Rates

@@ -1,7 +1,5 @@
 """Reports count a migration's resources as the state's own usage does."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The periods of resized allocations, across pages and upgrades."""
 
-from __future__ import annotations
-
 from raftalloc.analytics.rollups import history
 from raftalloc.analytics.rollups.fold import Fold
 from raftalloc.analytics.rollups.frames import Frame, pack, unpack

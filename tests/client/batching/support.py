@@ -1,7 +1,5 @@
 """Fake transports that record batched writes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, cast
 

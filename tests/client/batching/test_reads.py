@@ -1,7 +1,5 @@
 """Concurrent `Get` calls are batched without changing their results."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Batched writes have the same results as individual calls, on an embedded replica."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, cast
 

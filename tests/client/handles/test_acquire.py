@@ -1,7 +1,5 @@
 """Waiting for a queued request, and cleaning up after cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Background lease renewal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Validation of Python requests, and their conversion to messages."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any

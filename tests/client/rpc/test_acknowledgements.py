@@ -1,7 +1,5 @@
 """Clients acknowledge outcomes and close their sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

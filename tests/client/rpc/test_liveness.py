@@ -1,7 +1,5 @@
 """Failover from a replica that stays connected but does not respond."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from functools import partial

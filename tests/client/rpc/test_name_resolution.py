@@ -1,7 +1,5 @@
 """A gRPC channel follows a DNS name that disappears and returns with another address."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

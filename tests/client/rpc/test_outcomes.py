@@ -1,7 +1,5 @@
 """An error describes the whole call, not its last attempt, and streams respect their timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Errors that grpcio's poller logs when several event loops use it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Routing, retries and idempotency of unary calls."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Writes are applied once when their idempotency session expires or is nearly full."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, cast
 

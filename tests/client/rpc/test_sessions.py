@@ -1,7 +1,5 @@
 """The pool of idempotency sessions."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftalloc.client.rpc.sessions import IDLE_S_MAX, WINDOW, SessionPool

@@ -1,7 +1,5 @@
 """Conversion of gRPC statuses to exceptions, which decide whether a call is retried."""
 
-from __future__ import annotations
-
 import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata

@@ -1,7 +1,5 @@
 """Watches, and how they resume after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any

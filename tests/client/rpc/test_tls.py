@@ -1,7 +1,5 @@
 """Client errors for a server certificate that does not cover the dialled host."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

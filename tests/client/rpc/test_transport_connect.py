@@ -1,7 +1,5 @@
 """Connection setup over a slow link."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Given corrupt input, a decoder either returns a value or raises ValueError."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Incremental snapshot encoding. The core harness also checks it while the state changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.codec import entries, snapshot_writer

@@ -1,7 +1,5 @@
 """The deadline index agrees with a linear scan."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

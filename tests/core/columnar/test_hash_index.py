@@ -1,7 +1,5 @@
 """The hash index from ids to rows agrees with a dictionary."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

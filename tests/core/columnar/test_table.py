@@ -1,7 +1,5 @@
 """Columnar tables: row allocation, growth, serialization and restore."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

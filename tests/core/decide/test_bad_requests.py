@@ -1,7 +1,5 @@
 """Impossible requests are rejected with their numbers, and interrupted ones leave nothing half done."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands, rejections

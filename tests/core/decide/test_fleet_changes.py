@@ -1,7 +1,5 @@
 """Nodes that shrink, leave and return under running work; extreme amounts; size limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.codec import entries

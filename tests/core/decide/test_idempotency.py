@@ -1,7 +1,5 @@
 """Repeated, late, reordered and foreign retries never cause a second grant."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.decide import idempotency

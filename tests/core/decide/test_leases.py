@@ -1,7 +1,5 @@
 """Renewals, extensions and outages never shorten a lease or take it past the allocation's end."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands, events, rejections

@@ -1,7 +1,5 @@
 """The effect of measured node load on placement, and the expiry of load reports."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

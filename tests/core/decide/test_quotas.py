@@ -1,7 +1,5 @@
 """Changes to the quota tree, and the enforcement of each quota setting."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core import machine

@@ -1,7 +1,5 @@
 """Edge cases of the reservation guarantee, checked by the oracle."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands, events, rejections

@@ -1,7 +1,5 @@
 """Sessions follow live work: outcomes are acknowledged, and no full table locks a caller out."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.decide import idempotency

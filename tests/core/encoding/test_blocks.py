@@ -1,7 +1,5 @@
 """Records encode and decode identically as columns and as objects."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Column layouts round-trip every field type and reject malformed columns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Commands and batches for the fast path's tests."""
 
-from __future__ import annotations
-
 from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CommandEnvelope

@@ -1,7 +1,5 @@
 """The fast and slow paths produce identical events and state, in cases that random histories rarely reach."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core import settle

@@ -1,7 +1,5 @@
 """The paths agree at the limits on work per entry and on table sizes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A feature sends only the commands that it concerns to the slow path, with the same results."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The fast path computes with all commands before it knows which are rejected. An 
 every replica.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The paths agree on job arrays and gangs, however many members fit."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.encoding.blocks import CommandColumns

@@ -1,7 +1,5 @@
 """GPUs, pools, constraints, taints and rejections stay in the kernel, and change no byte."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The fast path equals the slow path while nodes are throttled."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.fastpath import kernel_call

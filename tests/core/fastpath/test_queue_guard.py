@@ -1,7 +1,5 @@
 """The paths agree while requests are pending, whatever blocks them."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.fastpath.runner import BUCKETS_PER_SETUP, MOVING_QUEUE_MS

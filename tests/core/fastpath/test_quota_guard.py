@@ -1,7 +1,5 @@
 """The paths agree with reservations, lending, allocation counts, bursts, budgets and soft quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

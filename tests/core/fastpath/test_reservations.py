@@ -1,7 +1,5 @@
 """Grants among many reservations: the kernel, the filtered slow path and a plain search all agree."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The paths agree under cost budgets and workflow budgets. `FastPathReplica` compares their bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.encoding.results import EventColumns

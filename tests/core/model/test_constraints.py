@@ -1,7 +1,5 @@
 """Constraint matching, and exact detection of contradictions."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

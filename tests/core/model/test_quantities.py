@@ -1,7 +1,5 @@
 """Kinds, scales, and amounts as text."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -1,7 +1,5 @@
 """Rejection codes, fields and subjects. Wording is in rejection_wording.json; update it with `--rewrite`."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Verify the blockers and remedies of an explanation, using only the state's query views."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 

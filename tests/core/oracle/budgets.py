@@ -1,7 +1,5 @@
 """Reference model of calendar budgets, using Python's calendar. Rolling periods are not modelled."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reference model of withheld GPUs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

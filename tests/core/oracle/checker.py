@@ -5,8 +5,6 @@ does not predict the scheduler. It checks bounds: a grant must be safe, a reject
 and after each entry no timer is overdue and no pending request certainly fits.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events, rejections
 from raftalloc.core.model.commands import CommandEnvelope, Entry

@@ -1,7 +1,5 @@
 """Reference implementation of node selectors, for integer comparisons."""
 
-from __future__ import annotations
-
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Constraint
 

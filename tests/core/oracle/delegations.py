@@ -4,8 +4,6 @@ An allocation is charged in advance until its end time. A child delegation costs
 amount while open, and only its actual spending once closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Reference definitions of what counts towards a share, of nominal precedence and of agents' turns."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import TYPE_CHECKING
 

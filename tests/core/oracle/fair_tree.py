@@ -3,8 +3,6 @@
 Source: Slurm, doc/html/fair_tree.shtml, "Algorithm" and "Ties".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from fractions import Fraction
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Reference model of measured node load and drain retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any

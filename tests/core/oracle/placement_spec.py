@@ -3,8 +3,6 @@
 The choice among the allowed nodes is not checked here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

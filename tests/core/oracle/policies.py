@@ -3,8 +3,6 @@
 The core's vectorized scorers must rank the nodes of any state in the same order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from fractions import Fraction

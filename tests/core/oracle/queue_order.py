@@ -1,7 +1,5 @@
 """Reference implementation of the queue orders, in exact fractions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction

@@ -4,8 +4,6 @@ Each rule on the path to the root is an independent inequality, `requested <= le
 views.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

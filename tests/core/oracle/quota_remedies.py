@@ -1,7 +1,5 @@
 """Convert a suggested quota change into a command."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core.decide.quotas import current_quota_node

@@ -3,8 +3,6 @@
 Borrowing and lending follow Kueue's `resource_node.go` and KEP-79.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

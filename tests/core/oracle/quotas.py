@@ -1,7 +1,5 @@
 """Reference model of quota limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Reference definition of ranking resources and of the shares of them, with sets and no cache."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@ It follows docs/concepts and shares no logic with the core. It caches nothing: f
 usage and placements are recomputed for each query. It makes no scheduling decisions.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 It integrates holdings over time, whereas the core records changes. Only the decay function is shared.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Hypothesis strategies for nodes and demands."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec

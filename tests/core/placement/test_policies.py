@@ -1,7 +1,5 @@
 """Placement policies match the reference model, and behave as intended on small examples."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Node throttling by measured CPU and memory use."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core import settle

@@ -1,7 +1,5 @@
 """Random walks whose requests have placement rules, checked by the placement oracle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Forecasts of free capacity, for one node and for the fleet, match the reference model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

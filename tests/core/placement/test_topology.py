@@ -1,7 +1,5 @@
 """Placement with pools, taints, spread, affinity, gangs and alternatives."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.decide.allocations import to_queued

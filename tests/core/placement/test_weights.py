@@ -1,7 +1,5 @@
 """The `best_fit` weights follow fleet capacity, and are recomputed when it changes by over an eighth."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Reclaim terminates on random quota trees, even if every victim is requeued."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

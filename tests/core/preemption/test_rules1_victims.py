@@ -1,7 +1,5 @@
 """The vectorized victim search of rules 1 matches brute force, and searches few nodes."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

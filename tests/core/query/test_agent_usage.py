@@ -1,7 +1,5 @@
 """Per-agent usage under a quota equals the sum of the grants."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

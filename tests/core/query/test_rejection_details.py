@@ -1,7 +1,5 @@
 """Replies add the owner to a rejection without changing the stored event."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Pagination and filters of the state views."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands

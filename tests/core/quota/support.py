@@ -1,7 +1,5 @@
 """Budget constructors and units for the quota tests."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quotas.quota_spec import Budget, QuotaNode, QuotaSpec
 

@@ -1,7 +1,5 @@
 """Automatic quota adjustments: when they fire, their effect, and their exact reversal."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.client.model.adjustments import parse_adjustment

@@ -1,7 +1,5 @@
 """Budget periods, millisecond-exact accounting, and the effects of exhaustion."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

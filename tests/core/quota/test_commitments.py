@@ -1,7 +1,5 @@
 """Concurrent allocations share a cap on requests per period."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

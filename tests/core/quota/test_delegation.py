@@ -1,7 +1,5 @@
 """A delegated budget is never overspent, whatever happens to it."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands

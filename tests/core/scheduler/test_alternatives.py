@@ -1,7 +1,5 @@
 """Explanations, planned starts and preemption for requests with alternatives."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Queue work is repeated only when its inputs change."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

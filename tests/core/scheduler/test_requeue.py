@@ -1,7 +1,5 @@
 """Requeued victims keep their original request, and never overtake their preemptor."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Edge cases in which a pending request could be stuck or wrongly admitted, checked by the oracle."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands, events, rejections

@@ -1,7 +1,5 @@
 """The index from suppliers to allocations agrees with a dictionary."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Memory use of the budget timer heap."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.quotas.quota_spec import Budget, QuotaSpec
 from raftalloc.core.state.quotas.budgets import Budgets
 

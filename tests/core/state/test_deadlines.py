@@ -1,7 +1,5 @@
 """The timer heap, which discards stale entries lazily."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Placement through the sorted node index equals a full scan as the fleet fills and empties."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.codec import entries

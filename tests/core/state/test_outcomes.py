@@ -1,7 +1,5 @@
 """Compact outcomes behave like a list of `Answered` events, in memory and in snapshots."""
 
-from __future__ import annotations
-
 import random  # noqa: TID251 - seeded
 import tracemalloc
 from dataclasses import replace

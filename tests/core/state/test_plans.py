@@ -1,7 +1,5 @@
 """A plan's kind is derived in one module, whose table the docs repeat."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Interned strings with reference counts."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The ring buffer of ended allocations agrees with the tail of a list."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

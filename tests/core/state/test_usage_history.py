@@ -1,7 +1,5 @@
 """Historical usage for fair share: decay, periodic resets, quota moves and setting changes."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random quota adjustment rules that interact with each other."""
 
-from __future__ import annotations
-
 from raftalloc.core.model import commands
 from raftalloc.core.model.quotas import adjustments as rules
 from raftalloc.core.model.quotas.adjustments import Adjustment, Condition

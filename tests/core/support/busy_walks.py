@@ -1,7 +1,5 @@
 """Random walks that alternate large batches with other activity."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftalloc.core.model import commands

@@ -1,7 +1,5 @@
 """Short command constructors, with amounts in canonical units: `allocate(cpu=1000)`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftalloc.core.model import commands

@@ -3,8 +3,6 @@
 FILE is a msgpack list of encoded entries.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

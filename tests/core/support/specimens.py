@@ -1,7 +1,5 @@
 """A specimen of each command and event with no default values, and states that fill every table."""
 
-from __future__ import annotations
-
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands, events

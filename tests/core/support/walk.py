@@ -4,8 +4,6 @@ The fleet is small and has few names and amounts, so features interact often. Ev
 the server's validation, but may come at the wrong time or from the wrong caller.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The lifecycle of an allocation handle: renewal, release, recovery and loss."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Pending requests that are granted, time out or are cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

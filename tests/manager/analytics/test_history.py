@@ -1,7 +1,5 @@
 """Historical reads, quota trees, what-if and explain through the manager."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc import ResourceManager, ResourceRequest, SyncResourceManager

@@ -1,7 +1,5 @@
 """Usage reports through the manager of an embedded replica."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The default data directory of an embedded manager."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftalloc import ResourceManager

@@ -1,7 +1,5 @@
 """The public Python API and its documented examples, embedded and on a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import timedelta

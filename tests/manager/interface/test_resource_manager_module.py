@@ -1,7 +1,5 @@
 """The first steps of a `resource_manager` user, with the example configuration."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The blocking manager, `SyncResourceManager`."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -1,7 +1,5 @@
 """Quota adjustment rules through the manager, embedded and on a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc import ResourceRequest

@@ -1,7 +1,5 @@
 """Bursts, budgets and delegation through the manager, embedded and on a cluster."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Merging quota updates, warnings, and the match of agents to quotas."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

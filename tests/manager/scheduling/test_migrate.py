@@ -1,7 +1,5 @@
 """Migrations and drains through the API of an embedded replica."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An allocation handle follows migrations and notifies its holder."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Node throttling through the public API of an embedded replica."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Holders are notified of a coming preemption, and of the reason why an allocation ended."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

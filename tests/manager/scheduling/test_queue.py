@@ -1,7 +1,5 @@
 """Queue settings, preemption and resizing through the manager."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

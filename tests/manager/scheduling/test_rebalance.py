@@ -1,7 +1,5 @@
 """Planning and applying a rebalance on an embedded replica."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

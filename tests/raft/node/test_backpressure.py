@@ -1,7 +1,5 @@
 """A follower with a stalled event store buffers a bounded number of entries and blocks no commits."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The driver's scheduling of Raft ticks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.raft.node.driver import STALL_SECONDS, TICK_SECONDS, Driver

@@ -1,7 +1,5 @@
 """The boundary with pysyncobj: its code runs the protocol, and only the adapter reaches into it."""
 
-from __future__ import annotations
-
 import ast
 import re
 import socket

@@ -1,7 +1,5 @@
 """Adding, removing and replacing members preserves acknowledged entries."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Votes, acknowledgements and responses to callers are sent only once they are durable."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Losing the connection to the leader starts an early election, but deposes no healthy leader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

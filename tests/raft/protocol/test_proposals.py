@@ -1,7 +1,5 @@
 """Proposals are batched per tick, and each gets exactly one outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The leader's commit rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.simulation.schedules.replica import B, C, D, E, ScriptedReplica

@@ -1,7 +1,5 @@
 """The messages around a commit: none delays the reply, and followers still learn of it soon."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """An incoming snapshot is spooled to disk with bounded memory, and verified against its digest."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

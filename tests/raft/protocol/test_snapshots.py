@@ -1,7 +1,5 @@
 """Log compaction, and snapshot transfer to followers that need compacted entries."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Replicas tick sparingly and do not monopolize the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

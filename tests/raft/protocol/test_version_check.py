@@ -1,7 +1,5 @@
 """The pysyncobj methods that the adapter relies on match their reviewed versions."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 

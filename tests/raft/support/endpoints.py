@@ -1,7 +1,5 @@
 """TCP transports that record the messages they receive."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Helpers to open, fill and compare Raft logs on a simulated disk."""
 
-from __future__ import annotations
-
 import random  # noqa: TID251 - seeded, for the faults of the disk
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """A cluster of bare Raft replicas that record the entries they apply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Settings and writes that make replicas take snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Raw connections to a test replica's Raft port, for checking how it treats untrusted peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Timeouts of a peer connection."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Encoding Raft messages as frames, and rejecting malformed ones."""
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 

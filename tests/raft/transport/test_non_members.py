@@ -1,7 +1,5 @@
 """Over TCP, peers outside the known configuration may send only the messages that Raft needs."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """TCP connections between members: bad input, timeouts, reconnection and certificate rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from typing import TYPE_CHECKING

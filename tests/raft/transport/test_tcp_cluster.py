@@ -1,7 +1,5 @@
 """Replicas over TCP on the loopback interface, all in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import TYPE_CHECKING

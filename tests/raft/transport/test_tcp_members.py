@@ -1,7 +1,5 @@
 """Two TCP transports without Raft: membership changes, redialling and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Untrusted peers are refused and counted at little cost, while the cluster keeps committing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

@@ -1,7 +1,5 @@
 """The Raft journal: recovery, group commit, disk errors and ownership."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Recovery discards a torn final write, and refuses a log with any other corruption."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 from typing import TYPE_CHECKING

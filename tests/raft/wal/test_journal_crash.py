@@ -3,8 +3,6 @@
 The recovered state must equal an earlier state, no older than the last one reported durable.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Power loss on a real file system: ext4 on a loop device, shut down without flushing."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

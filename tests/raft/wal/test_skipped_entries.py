@@ -1,7 +1,5 @@
 """Skip markers in the Raft log."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING
 

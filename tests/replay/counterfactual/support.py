@@ -1,7 +1,5 @@
 """Build logs for counterfactual runs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core import machine

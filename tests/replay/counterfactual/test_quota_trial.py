@@ -1,7 +1,5 @@
 """Trying a quota adjustment rule on a recorded log: when it would fire, why, and its effect."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

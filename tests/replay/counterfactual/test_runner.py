@@ -3,8 +3,6 @@
 In a report, "lived" is the recorded run and "other" is the counterfactual one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from typing import TYPE_CHECKING, Any

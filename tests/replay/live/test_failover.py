@@ -1,7 +1,5 @@
 """`raftalloc replay` survives and reports a leader failure on three real replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

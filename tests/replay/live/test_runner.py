@@ -1,7 +1,5 @@
 """Live trace replay against an embedded replica."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Small tasks and fleets for offline replays."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import LOW
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.tasks import Task

@@ -1,7 +1,5 @@
 """Comparing scheduling settings by replaying one trace under each."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import (

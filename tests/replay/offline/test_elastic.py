@@ -1,7 +1,5 @@
 """Costs and waits on small traces, worked out for a startup of 2 minutes and a cooldown of 10."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT

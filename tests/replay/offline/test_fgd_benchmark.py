@@ -1,7 +1,5 @@
 """The FGD packing benchmark, on synthetic pods and on the openb trace if it is present."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FGD, LEAST_WASTE, MEDIUM

@@ -1,7 +1,5 @@
 """Offline trace replay on a virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, WORST_FIT

@@ -1,7 +1,5 @@
 """Reading a fleet from a CSV file or a `uniform:` specification."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Sampling a trace and scaling it to a target load."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.errors import InvalidRequest

@@ -1,7 +1,5 @@
 """Reading tasks from a CSV trace."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM

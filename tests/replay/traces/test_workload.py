@@ -1,7 +1,5 @@
 """Converting trace tasks to timed allocation commands."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX, LOW
 from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.workload import GANG_TOO_LARGE, NO_DEMAND, WAIT_MS, make_workload

@@ -1,7 +1,5 @@
 """Requests and a server for the batch converters' tests."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 

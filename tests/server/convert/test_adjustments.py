@@ -1,7 +1,5 @@
 """Conversion and validation of quota adjustment rules."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.api.v1 import quotas_pb2

@@ -1,7 +1,5 @@
 """The byte-level AllocateBatch converter agrees with protobuf's parsing of each message."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The columnar and row-by-row converters of Allocator.Apply produce identical entries and responses."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

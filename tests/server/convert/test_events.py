@@ -1,7 +1,5 @@
 """The JSON detail of an event has all of its fields."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields
 

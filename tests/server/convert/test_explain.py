@@ -1,7 +1,5 @@
 """The Explain RPC, for pending, granted, rejected and preempted requests."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields
 from typing import Any

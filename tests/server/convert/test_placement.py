@@ -1,7 +1,5 @@
 """Conversion and validation of placement specs, from Python and the CLI to the core."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

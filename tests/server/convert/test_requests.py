@@ -1,7 +1,5 @@
 """Conversion of requests to commands, and their validation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import pytest

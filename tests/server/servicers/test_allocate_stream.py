@@ -1,7 +1,5 @@
 """Allocator.AllocateStream on an embedded replica."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Columnar Get and List responses match the per-allocation messages."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import TYPE_CHECKING
 

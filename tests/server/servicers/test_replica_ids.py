@@ -1,7 +1,5 @@
 """Validation of replica ids in membership changes."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

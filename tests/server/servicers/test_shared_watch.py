@@ -1,7 +1,5 @@
 """Many watches on one client, and many filters on one `WatchMany` stream, receive exactly their events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Call RPCs by short names, such as `Allocator/Allocate`."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Three replicas in one process, with real gRPC servers and an in-memory Raft network."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

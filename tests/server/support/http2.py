@@ -1,7 +1,5 @@
 """A minimal HTTP/2 client, for frame sequences that a gRPC client would never send."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct

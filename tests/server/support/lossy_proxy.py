@@ -1,7 +1,5 @@
 """A TCP proxy that drops connections at random, losing a request or its response."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

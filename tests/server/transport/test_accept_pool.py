@@ -1,7 +1,5 @@
 """Calls that arrive while the event loop is busy are accepted together."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Idle unauthenticated connections cannot exhaust a replica's file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The HTTP server for metrics and health probes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Call deadlines, concurrency limits, metrics and routes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import ExitStack, aclosing, suppress

@@ -1,7 +1,5 @@
 """`map_ordered` handles a stream of requests concurrently and responds in order."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Loading and compiling the kernel, with a tiny function in its place."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """An entry that cannot be applied stops every replica, until an operator skips it on a majority."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -1,7 +1,5 @@
 """Historical reads, which a query worker serves, return the responses given at the time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

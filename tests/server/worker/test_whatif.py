@@ -1,7 +1,5 @@
 """The WhatIf RPC predicts real outcomes, changes nothing and validates its steps."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Indexing, metrics and watches give the same results for fast-path and slow-path events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Cluster time across leader changes, cold starts and wall-clock jumps."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.errors import NoLeader

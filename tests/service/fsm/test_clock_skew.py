@@ -1,7 +1,5 @@
 """Wrong wall clocks expire no lease or session, in a running cluster or after a cold start."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

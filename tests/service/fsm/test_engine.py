@@ -1,7 +1,5 @@
 """The engine applies each entry once, stores blocks in order and recovers its state."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The index keys under which events are stored."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Recovery decides stored batches again for speed, but the stored events are authoritative."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 from unittest.mock import Mock

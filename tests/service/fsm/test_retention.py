@@ -1,7 +1,5 @@
 """Retention of events by age and size."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING
 

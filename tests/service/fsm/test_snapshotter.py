@@ -1,7 +1,5 @@
 """Snapshots are serialized in steps while entries continue to be applied."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

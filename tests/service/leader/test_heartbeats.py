@@ -1,7 +1,5 @@
 """Load reports from heartbeats are damped, so that few of them reach the log."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

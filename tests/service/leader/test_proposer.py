@@ -1,7 +1,5 @@
 """The proposer batches commands into log entries and returns their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

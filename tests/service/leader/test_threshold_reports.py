@@ -1,7 +1,5 @@
 """Damping of load reports does not hide or invent a threshold crossing."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import SetQueue

@@ -1,7 +1,5 @@
 """The commands that the leader proposes by itself, on a fake clock."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica with a running ticker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.query import views

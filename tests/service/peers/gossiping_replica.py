@@ -1,7 +1,5 @@
 """Replicas that exchange their digests."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
 

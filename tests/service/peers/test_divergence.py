@@ -1,7 +1,5 @@
 """Divergence detection: comparing digests across replicas, and resolving mismatches."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Event repair from peers that have pruned different amounts of history."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import msgpack

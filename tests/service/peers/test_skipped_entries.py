@@ -1,7 +1,5 @@
 """Replicas agree on skipped entries, and wait for gossip before retrying a failed one."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.errors import DataDirectoryError

@@ -1,7 +1,5 @@
 """Installing a peer's snapshot, and fetching the events that it covers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A snapshot is sent only after a majority has confirmed the same state."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """The explanation of each past grant and rejection matches the recorded decision."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

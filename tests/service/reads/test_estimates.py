@@ -1,7 +1,5 @@
 """Live start estimates are cached, have a deadline and are compared with the actual starts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Forecasts are exact under their assumptions, and do not change the state."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Lookups of live, pending and ended allocations."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import Cancel, Release, Renew, Resize

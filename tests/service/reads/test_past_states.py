@@ -1,7 +1,5 @@
 """Historical queries return the exact past state, or an error that names the retained range."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

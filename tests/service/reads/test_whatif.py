@@ -1,7 +1,5 @@
 """A fork decides as the real log would, without affecting the original state."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

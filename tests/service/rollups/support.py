@@ -1,7 +1,5 @@
 """An embedded replica whose history is older than its retention."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The rollups of a real replica, across retention, restarts, upgrades and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

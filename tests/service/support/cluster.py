@@ -1,7 +1,5 @@
 """A cluster of service layers in one process."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import CommandEnvelope

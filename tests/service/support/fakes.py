@@ -1,7 +1,5 @@
 """A fake clock, fake consensus and a replica built on them, with command builders."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Replicas and states built from a log of entries."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """In-process query workers, and log entries from a random workload."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Readers and a slow store for the tests of watch streams."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A stream with many filters gives each the same events as a separate stream would."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any

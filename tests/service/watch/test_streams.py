@@ -1,7 +1,5 @@
 """The event log as a stream and in pages."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING

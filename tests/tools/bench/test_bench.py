@@ -1,7 +1,5 @@
 """Quick runs of scripts/bench, and the arithmetic of its report."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

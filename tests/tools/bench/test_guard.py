@@ -1,7 +1,5 @@
 """The hot paths stay within their baseline instruction counts."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The sampler attributes a process's CPU time to the right parts of the program."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The peer systems run batches correctly, and the audit detects inconsistent records."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The arithmetic of the semaphore benchmark, and its semaphores on the peer systems."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

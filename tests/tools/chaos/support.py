@@ -1,7 +1,5 @@
 """Events for the histories that the checks are tested on."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core.model import events as ev

@@ -1,7 +1,5 @@
 """Short chaos runs pass on correct replicas and fail on planted bugs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

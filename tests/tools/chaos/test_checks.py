@@ -1,7 +1,5 @@
 """Each check passes a correct history, and fails when one fact in it is wrong."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

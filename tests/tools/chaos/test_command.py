@@ -1,7 +1,5 @@
 """The options, schedule and figures of scripts/chaos, without a cluster."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """The relay impairs exactly the direction that it is given."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The `simulate` command: clean runs, reproducibility and options."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@ that are days apart. A shared machine's speed drifts by more than the target all
 divided by the CPU time of a fixed workload that runs between the steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -5,8 +5,6 @@ its monotonic and wall clocks. Both move together, so the replica sees ordinary 
 an outage or a clock step.
 """
 
-from __future__ import annotations
-
 import mmap
 import sys
 from pathlib import Path

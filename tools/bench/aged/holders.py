@@ -4,8 +4,6 @@ They number and acknowledge their calls as managers do. One `Apply` batch carrie
 since separate calls would double the length of the benchmark.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf.message import Message

@@ -4,8 +4,6 @@ Its clock advances by 100 seconds between batches, so the run covers twelve hour
 implicit quotas is full after six.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -8,8 +8,6 @@ One short-lived client in `MANAGER_EVERY` is a `ResourceManager` with its own co
 The others do the same work through a `Client` on a shared connection, which costs far less time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

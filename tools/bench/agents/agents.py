@@ -4,8 +4,6 @@
 `herd` restarts three replicas under 1,000 holders, and `slow_herd` does so on half of their core.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import Final

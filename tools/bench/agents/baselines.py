@@ -3,8 +3,6 @@
 Both use mutual TLS with the certificates of a cluster, and one connection per client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Load generator processes. Each runs some agents and reports what they have done."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@
 A test compares these messages with those of the real client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import cache

@@ -3,8 +3,6 @@
 A failed call fails the case, and so does a lease that is lost after the leader kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext

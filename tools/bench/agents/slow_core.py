@@ -1,7 +1,5 @@
 """Imitate a core of half the speed, with a real-time process that takes every other few milliseconds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

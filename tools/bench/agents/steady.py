@@ -1,7 +1,5 @@
 """The cost of a steady load. The server and its workers get one core, and the agents the others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

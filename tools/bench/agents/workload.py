@@ -1,7 +1,5 @@
 """What one agent does in each mode, through the Python manager."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -11,8 +11,6 @@ Agents with a period start a task once per period, whatever the replica's speed.
 the time that the call was due, which avoids coordinated omission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

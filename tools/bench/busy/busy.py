@@ -33,8 +33,6 @@ and from these, on the state machine alone:
     decisions       under the release's rules, those queues must produce the release's events
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

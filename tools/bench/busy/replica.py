@@ -4,8 +4,6 @@ A single replica gets the first core, and the agents the others. Three replicas 
 Meanwhile a manager holds a short lease, and makes CRITICAL requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Name what limited an unpaced load. Its rate is a peak only if the replicas ran out of CPU."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

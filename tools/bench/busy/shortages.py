@@ -3,8 +3,6 @@
 The teams of one department compete for the scarce thing. As many other teams do not need it.
 """
 
-from __future__ import annotations
-
 import random  # noqa: TID251 - seeded
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

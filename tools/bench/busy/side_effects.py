@@ -3,8 +3,6 @@
 They are those of the benchmarks `unary`, `batch` and `agents`, on the replicas and the client of any source tree.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import AsyncExitStack

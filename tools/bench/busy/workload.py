@@ -7,8 +7,6 @@ backfill plans for ends that never happen.
 Earlier releases run this module too, so it imports only the API.
 """
 
-from __future__ import annotations
-
 import random  # noqa: TID251 - seeded
 from collections.abc import Iterator
 from dataclasses import dataclass

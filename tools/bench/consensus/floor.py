@@ -1,7 +1,5 @@
 """Lower bounds on latency: one fdatasync, and a loopback round trip with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -7,8 +7,6 @@ request asks for two or three kinds, in a session. Figures are CPU time per allo
 release.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final, cast

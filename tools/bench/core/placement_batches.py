@@ -1,7 +1,5 @@
 """The cost of a batch with GPUs, pools, soft taints or rejections, on 1,000 nodes. Part of `bench kernel`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

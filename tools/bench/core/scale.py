@@ -5,8 +5,6 @@ the entry to encoding its events. The live allocations are small, leased and hel
 agents. A ratio of 1 means logarithmic growth.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING, Final

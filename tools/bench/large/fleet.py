@@ -1,7 +1,5 @@
 """A full fleet with a backlog: about ten allocations and one pending request for each node."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random  # noqa: TID251 - seeded
 from typing import TYPE_CHECKING, Final

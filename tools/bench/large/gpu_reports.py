@@ -4,8 +4,6 @@ Every card is held, half of them are idle, and a timeout is set but not reached.
 the same time, because the machine's speed drifts by more than the difference.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

@@ -4,8 +4,6 @@ CPU time is that of the client, the replica and its workers, including work afte
 run already. Each read follows a restart or has a cooldown of its own, so that it computes start ranges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

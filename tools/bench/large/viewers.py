@@ -1,7 +1,5 @@
 """Poll the Queue page's queries on a browser's schedule, as one signed-in user."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

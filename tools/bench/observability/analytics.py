@@ -4,8 +4,6 @@
 reports on both. `load` drives a cluster as hard as it can, with its rollup workers running and suspended in turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import astuple

@@ -4,8 +4,6 @@
 Ten quota changes by another principal are spread over each log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

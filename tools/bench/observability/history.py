@@ -1,7 +1,5 @@
 """The time and peak client memory of `events history --csv`, for a short and a long history."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import subprocess

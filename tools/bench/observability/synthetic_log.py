@@ -1,7 +1,5 @@
 """Event blocks of a steady workload, built as columns so that a day of them takes seconds."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Final
 

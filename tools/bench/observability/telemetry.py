@@ -1,7 +1,5 @@
 """CPU cost of tracing a call and of a metrics scrape, on an embedded replica."""
 
-from __future__ import annotations
-
 import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ pages are polled on the browser's schedule, without it, because browsers do not 
 machines. The UI's server does run there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

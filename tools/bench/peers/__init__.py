@@ -3,8 +3,6 @@
 The servers come from Debian's packages, and each runs in its own directory.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tools.bench.peers import (

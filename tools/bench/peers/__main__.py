@@ -1,7 +1,5 @@
 """The caller process for a peer: `python -m tools.bench.peers {"peer": ..., "ports": [...], ...}`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Check that a peer's records add up, since the rate of an incorrect allocator means nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Run the same job on other systems, one at a time, within the same benchmark run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from tools.bench.peers import BATCHES, PEERS

@@ -5,8 +5,6 @@ compares the revisions of the node and the quota, then writes both and the recor
 current values, and the caller retries. Callers in one process avoid nodes with a transaction in flight.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, insort
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ nodes with the most free cores, to write fewer of them. The callers of a process
 avoid conflicts. After a conflict, a caller refreshes its cache and retries.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from itertools import islice

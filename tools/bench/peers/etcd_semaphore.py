@@ -4,8 +4,6 @@ This extends the recipe of etcd's mutex. A grant costs one put and one delete. E
 watch, and one lease that removes its keys if it dies.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """The interface of a peer system, and helpers that run its servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

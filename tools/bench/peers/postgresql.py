@@ -4,8 +4,6 @@ Commits are synchronous. To keep lock waits short, it locks the node first, with
 Each caller has its own connection and prepared statements, and the server uses group commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

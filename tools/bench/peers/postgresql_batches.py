@@ -6,8 +6,6 @@ candidate nodes with SKIP LOCKED, then quotas by agent. Each caller has its own 
 contention on quotas.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

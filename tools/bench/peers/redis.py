@@ -3,8 +3,6 @@
 The callers of a process pipeline their commands on one connection, so that many scripts share one sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import asynccontextmanager

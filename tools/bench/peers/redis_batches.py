@@ -5,8 +5,6 @@ command each. Requests are grouped by size. The reply has the first id and the r
 connection, so that one sync serves several.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ A waiter blocks on a list of its own, so nothing polls. Acquiring and releasing 
 each. The slot of a dead holder expires with its lease.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

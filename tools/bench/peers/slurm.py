@@ -6,8 +6,6 @@ Two settings favour it: `cons_res` selects nodes ten times as fast as `cons_tres
 to a few dozen halves the latency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Describe the benchmark machine, and read the resource use of its processes."""
 
-from __future__ import annotations
-
 import os
 import platform
 import time

@@ -4,8 +4,6 @@ The process samples itself (`sampled`) and keeps the totals in a file, which oth
 runs.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import TYPE_CHECKING, Final
 

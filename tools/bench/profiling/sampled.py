@@ -7,8 +7,6 @@ since the last sample goes to the innermost frame that `parts` knows. Time in C 
 caller.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import mmap

@@ -7,8 +7,6 @@ collection runs within steps, and is included. Long journal syncs are recorded t
 block the loop, but they delay every grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A child process that records entries with the `raftalloc` package of its tree, and replays them on command."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

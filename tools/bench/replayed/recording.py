@@ -6,8 +6,6 @@ only code that makes the same decisions can replay it. Each source tree therefor
 Earlier releases run this module too, so it imports only names that they have.
 """
 
-from __future__ import annotations
-
 import heapq
 import random  # noqa: TID251 - seeded
 from collections import Counter, deque

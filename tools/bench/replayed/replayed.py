@@ -12,8 +12,6 @@ turns of a few milliseconds, so that a slow moment of the machine slows both ali
 `--quick` omits the release and the ratios.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import AsyncExitStack
 from typing import Final

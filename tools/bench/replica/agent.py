@@ -1,7 +1,5 @@
 """The README's agent as a process, with no other imports, for measuring its memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -3,8 +3,6 @@
 A released allocation is four events: two state changes, and two outcomes kept for retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The CPU time of short commands and scripts, which is mostly start-up."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The workloads of the `stalls` bench in which many waiters or holders arrive or end together."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

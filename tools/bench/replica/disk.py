@@ -4,8 +4,6 @@
 log entry, as at 10,000 grants a minute: larger entries would compress better.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random  # noqa: TID251 - seeded
 import subprocess

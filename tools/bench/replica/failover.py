@@ -1,7 +1,5 @@
 """The write outage after the leader is killed. This is scripts/chaos without its scenarios."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tools.bench.registry import Bench, Context

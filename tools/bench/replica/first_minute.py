@@ -7,8 +7,6 @@ Each case starts three replicas with the README's command, and leaves them idle.
     release   the release, with an empty cache; a quick run omits it
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

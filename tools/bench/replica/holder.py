@@ -1,7 +1,5 @@
 """A client process that fills a cluster with small allocations, or cycles them in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

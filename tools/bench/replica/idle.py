@@ -1,7 +1,5 @@
 """The CPU use of each replica of an idle cluster, including its store process."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The CPU that a replica spends on idle agents, each with its own connection and an open long poll."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

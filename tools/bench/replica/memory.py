@@ -4,8 +4,6 @@ It also measures the memory per live allocation, among a million with two resour
 and a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Call a leader by RPC name, and record how long each operation holds up the replicas' event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import asynccontextmanager

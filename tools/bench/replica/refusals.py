@@ -4,8 +4,6 @@ The calls cycle through the routes and the reasons for refusal. They go to a fol
 measured as well as the leader to which it forwards them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import cycle, islice

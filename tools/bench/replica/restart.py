@@ -4,8 +4,6 @@ The answer is a linearizable read from that replica, so it must have recovered a
 second case kills and restarts the whole cluster, and accepts an answer from any replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The workloads of the `stalls` bench. Each takes a probe on an empty cluster, and a size."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ The bench fails if a step or the growth in CPU time exceeds its target, if the t
 a case records no step.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tools.bench.figures import Figures

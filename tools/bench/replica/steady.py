@@ -9,8 +9,6 @@ longest fdatasync. `even_work` repeats a fixed computation without load, to show
 variation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import contextmanager

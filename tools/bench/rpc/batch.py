@@ -6,8 +6,6 @@ allocations. Every case checks quotas on four levels and keeps outcomes for retr
 an `agent` binding that is confined to a quota subtree, and every replica runs its rollup worker.
 """
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 

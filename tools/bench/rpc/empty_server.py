@@ -1,7 +1,5 @@
 """A grpc.aio server with TLS that answers empty calls: the minimum cost of a call in Python."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -8,8 +8,6 @@ expire. Time is compressed: an allocation lives for its caller's next 5 messages
 `python -m tools.bench.rpc.mixed OPTIONS` runs the caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

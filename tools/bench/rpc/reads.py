@@ -3,8 +3,6 @@
 `python -m tools.bench.rpc.reads OPTIONS` runs the caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

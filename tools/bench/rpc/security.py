@@ -6,8 +6,6 @@ called by its administrator. The `secured` one is encrypted, and its caller has 
 that is confined to a quota subtree and has a priority ceiling.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Single allocations and releases by 1 and 64 callers: the Python client, plain gRPC and peers."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 

@@ -6,8 +6,6 @@ as the streams of separate processes would be.
 `python -m tools.bench.rpc.watch OPTIONS` runs a load generator or the watchers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ Each runs on the state machine alone, in simulated time. Jobs release their reso
 with `is_timed` they also declare a duration.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Textbook EASY backfill (Lifka, 1995) on interchangeable cores. It shares no code with raftalloc."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from statistics import fmean

@@ -5,8 +5,6 @@ CPU time is that of a replica's event loop, which includes gRPC, Raft, the relea
 for planned starts and victims.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """The nodes and requests of the `fleet` bench, independent of the scheduler that receives them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

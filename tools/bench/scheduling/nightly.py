@@ -4,8 +4,6 @@ A backlog of jobs keeps every node busy, and half of them declare no duration. E
 cancelled shortly before it opens.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random  # noqa: TID251 - seeded

@@ -15,8 +15,6 @@ depend on the machine.
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

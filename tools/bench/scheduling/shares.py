@@ -3,8 +3,6 @@
 Every workload runs with default settings. With `is_timed`, its jobs declare a duration.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The last release runs this module too, so it imports only the public API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

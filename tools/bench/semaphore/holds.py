@@ -1,7 +1,5 @@
 """Compute a semaphore's figures from the times that its holders recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Each case is a hold time. `--case 10ms` is also the comparison with the last rel
 own server and client. Only raftalloc uses TLS. CPU per grant includes the cost of idling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

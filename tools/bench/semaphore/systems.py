@@ -1,7 +1,5 @@
 """Start a semaphore's servers and contenders, and measure one round on them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Benchmark child processes, which read commands from stdin and answer on stdout in JSON lines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

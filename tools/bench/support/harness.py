@@ -4,8 +4,6 @@
 answers at once, which gives the minimum cost of a call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

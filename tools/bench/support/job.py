@@ -4,8 +4,6 @@ Choose one of 1,000 nodes with enough CPU and memory, check the agent's quota, r
 and answer once it is durable. Each caller repeatedly allocates and releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

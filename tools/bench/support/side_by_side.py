@@ -3,8 +3,6 @@
 The speed of a virtual machine drifts by more than the differences of interest, so runs in turn mislead.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run replicas from another source tree, to compare the working tree with a release in one run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How much reading or changing a limit with 131,000 agents delays an unrelated grant, on one replica."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

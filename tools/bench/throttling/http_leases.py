@@ -3,8 +3,6 @@
 The two alternate, which cancels the machine's drift. Any failed call stops the benchmark.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A replica's CPU time for a backup and a digest, after one and after 1,000 changes of a limit with 4,000 agents."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

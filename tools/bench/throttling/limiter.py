@@ -1,7 +1,5 @@
 """The client process of the rate limiter benchmark. One caller acquires, and is never refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The client processes of the overload benchmark: a load generator and a probe."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

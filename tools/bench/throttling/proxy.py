@@ -4,8 +4,6 @@ Both have the same event loop and garbage collector settings. The proxy's caller
 under a rate limit and a cost budget.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The other servers of the proxy benchmark: an instant provider, and a bare pass-through."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Throttling: the rate limiter against `limits` on Redis, and a cluster under overload."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial

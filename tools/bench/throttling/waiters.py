@@ -1,7 +1,5 @@
 """The leader's CPU per grant with 1,000 limiters waiting for a rate or a slot, beside the last release."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Final
 

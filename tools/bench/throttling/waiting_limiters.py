@@ -4,8 +4,6 @@ Arguments: the dimension, and the numbers of teams, waiters and grants. Only dec
 wake-ups are measured, on a virtual clock.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import deque

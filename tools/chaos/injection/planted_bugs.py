@@ -1,7 +1,5 @@
 """Bugs that `scripts/chaos --bugs` plants in the replicas, to show that each check can fail."""
 
-from __future__ import annotations
-
 import pkgutil
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final

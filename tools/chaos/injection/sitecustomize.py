@@ -1,7 +1,5 @@
 """Runs first in every process of a chaos replica, and applies the `CHAOS_*` variables that cluster.py sets."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

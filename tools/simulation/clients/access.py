@@ -1,7 +1,5 @@
 """A caller that changes bindings and credentials, so that faults and snapshots cover that state."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.cluster import access

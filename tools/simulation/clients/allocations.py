@@ -1,7 +1,5 @@
 """Clients that allocate and read. A caller retries each request until it gets an outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -1,7 +1,5 @@
 """Limiters that race for one workflow's budget after another."""
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A caller whose renewals share entries, and long polls that check the delivery of notices."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """A holder, a waiter and a node that keep renewing, and so must survive every stall."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 It runs in half of the seeds, on its own random stream.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.commands import (

@@ -1,7 +1,5 @@
 """Callers that use pools and every kind of reservation, and two autoscalers that compete."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Clients that share a rate limit through the production limiter, and crash or lose messages."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

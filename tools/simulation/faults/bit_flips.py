@@ -1,7 +1,5 @@
 """Flip a bit in one replica's memory. The corruption must be detected and must not spread."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

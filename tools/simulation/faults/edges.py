@@ -1,7 +1,5 @@
 """Kill the leader just before or after a window's edge, a trigger, an order or a series' extension."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.events import COMPLETED, ReservationEnded, ReservationOpened

@@ -4,8 +4,6 @@ Each change is retried until it commits. A disk is lost only after the previous 
 regained its vote. `replace-leader` models the mistake of replacing a healthy leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

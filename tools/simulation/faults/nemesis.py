@@ -1,7 +1,5 @@
 """Inject crashes, partitions and other faults at random moments."""
 
-from __future__ import annotations
-
 import errno
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The faults and settings that a seed draws for its run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 

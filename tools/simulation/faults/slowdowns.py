@@ -1,7 +1,5 @@
 """Throttle disks, hold back replicas and block API ports. Raft keeps responding meanwhile."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tools.simulation.faults import kinds

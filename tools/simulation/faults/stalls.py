@@ -1,7 +1,5 @@
 """Stop every replica from serving for longer than a lease, with no need for an election."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tools.simulation.clients.leases import LEASE_SECONDS

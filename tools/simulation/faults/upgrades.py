@@ -1,7 +1,5 @@
 """A rolling upgrade from the previous rules, with kills while the leader raises them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tools.simulation.faults import kinds

@@ -1,7 +1,5 @@
 """Patches for the pool and reservation mutants in registry.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Patches that remove a Raft rule, whether ours or pysyncobj's. registry.py names them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftalloc.raft.protocol.adapter import Adapter, LogView

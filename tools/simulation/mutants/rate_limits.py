@@ -1,7 +1,5 @@
 """Patches for the rate limit mutants in registry.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core.evolve.allocations import apply_leader_change

@@ -4,8 +4,6 @@
 Defect ids such as S1 and A1 are listed in docs/internals/consensus.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from dataclasses import dataclass

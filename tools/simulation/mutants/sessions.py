@@ -1,7 +1,5 @@
 """Faulty lookups of stored outcomes, each of which lets one kind of late duplicate through."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.decide.idempotency import _lookup_by_sequence

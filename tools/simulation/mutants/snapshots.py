@@ -1,7 +1,5 @@
 """Patches for the snapshot mutants in registry.py."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.raft.protocol.snapshot_send import SnapshotSender

@@ -1,7 +1,5 @@
 """Check that racing calls with exact estimates spend at least 95% of a budget, and never more than all."""
 
-from __future__ import annotations
-
 from raftalloc.core.model.quotas.periods import WORKFLOW_IDLE_MS
 from raftalloc.core.model.throttling.throttle import HOLD_MS
 from tools.simulation.oracles.violation import Violation

@@ -1,7 +1,5 @@
 """Check that cluster time follows the wall clocks of a majority, and never a single one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from tools.simulation.oracles.violation import Violation

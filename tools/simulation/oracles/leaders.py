@@ -1,7 +1,5 @@
 """Check that superseded and isolated leaders step down."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.raft.membership import voter_ids

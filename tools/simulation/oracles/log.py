@@ -1,7 +1,5 @@
 """Check that replicas apply one history, and that clients observe it exactly once and in order."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from zlib import crc32
 

@@ -4,8 +4,6 @@
 paused, the state and its tables therefore take on subclasses whose attributes cannot be used.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final

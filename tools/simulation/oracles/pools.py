@@ -1,7 +1,5 @@
 """Check pools and reservations after every entry, against a model built from the events alone."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING

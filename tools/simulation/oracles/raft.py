@@ -1,7 +1,5 @@
 """Check Raft's safety properties against each replica's log, role and messages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from zlib import crc32

@@ -10,8 +10,6 @@ delayed or lost. Both must admit a call within 15 seconds of recovery. The check
 The bound is not checked after a bit flip.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftalloc.client.throttle.state import LATE_GRANT_SHARE

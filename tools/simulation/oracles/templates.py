@@ -1,7 +1,5 @@
 """Check from commands and events that triggers fire once and that each occurrence is booked once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The production dispatcher, authorizer and servicers, on a simulated replica."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NoReturn
 

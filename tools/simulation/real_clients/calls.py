@@ -1,7 +1,5 @@
 """Records of a program's calls and their results, for the oracles to check."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Simulated replicas that serve the API. The other simulations check Raft, so this one does not."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING

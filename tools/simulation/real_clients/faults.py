@@ -1,7 +1,5 @@
 """The faults of clients, networks and replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

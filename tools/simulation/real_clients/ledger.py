@@ -1,7 +1,5 @@
 """The true history of every request and grant, folded from the committed log."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A real `ResourceManager` whose background thread is replaced by tasks on its process's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from typing import TYPE_CHECKING, Any, cast

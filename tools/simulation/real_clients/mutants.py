@@ -1,7 +1,5 @@
 """Bugs that are planted in the client, to show that the oracles find them."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """An operator who touches the callers' grants and requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from typing import TYPE_CHECKING

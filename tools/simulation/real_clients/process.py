@@ -1,7 +1,5 @@
 """A client process, and the record of the faults that it has suffered."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The event loop of one client process, which can be paused, suspended and killed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

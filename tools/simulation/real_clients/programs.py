@@ -1,7 +1,5 @@
 """The programs that the client processes run. They use only the public methods of `ResourceManager`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Carry the real client's calls to simulated replicas, and lose or delay requests and replies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from functools import partial

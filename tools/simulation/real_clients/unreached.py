@@ -3,8 +3,6 @@
 Usage: python -m tools.simulation.real_clients.unreached [SEEDS]
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from itertools import groupby

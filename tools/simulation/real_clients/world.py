@@ -4,8 +4,6 @@ Everything from `ResourceManager` down to the transport is production code, and 
 dispatcher down to Raft. gRPC and the manager's thread are left out, and forwarding has a stand-in.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

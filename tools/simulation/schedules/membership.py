@@ -1,7 +1,5 @@
 """Scripted schedules for membership changes and cluster bootstrap."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.errors import Rejected

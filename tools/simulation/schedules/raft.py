@@ -1,7 +1,5 @@
 """Scripted schedules for elections, log replication and reads."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError, NoLeader

@@ -3,8 +3,6 @@
 Scripted replicas share a clock that moves only on `advance`. Use them within `stopped_clock`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -1,7 +1,5 @@
 """Scripted schedules for lagging replicas and slow disks."""
 
-from __future__ import annotations
-
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.protocol.adapter import FOLLOWER
 from tools.simulation.schedules.replica import (

@@ -1,7 +1,5 @@
 """Scripted schedules for snapshots, compaction and flow control."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

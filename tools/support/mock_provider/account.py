@@ -3,8 +3,6 @@
 Tests compare raftalloc with these figures, so nothing here may import it. A word is a token.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """HTTP responses in the formats of the OpenAI and Anthropic APIs."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -4,8 +4,6 @@ OpenAI's endpoints count the larger of the prompt and `max_tokens` on arrival, c
 Anthropic's count the input except cache reads, and the output once it is generated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """A mock provider whose model calls tools, in Chat Completions without streaming."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The scheduler records a cause once, when it queues a request. A review checks it
 fleet and quota limits, for all equal requests at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

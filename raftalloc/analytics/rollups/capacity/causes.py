@@ -4,8 +4,6 @@ Causes are blockers, with more types than the scheduler records. A lack of GPUs 
 models as its scope, and a lack of a cluster-wide kind has the providers that the request may use.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The fleet as the fold sees it: each node's use, and the requests that it suits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Follow quota limits and their use, to tell whether one holds a request back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The placement requirements of pending and rejected requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, cast

@@ -4,8 +4,6 @@
 peak. An hour without events has no facts, and its peak is the constant `plateau`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Keep the capacity model up to date from the fold's events and facts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The reservations that have not opened yet, which block only the requests that would run into them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache
 

@@ -1,7 +1,5 @@
 """`raftalloc price`: the price list that `raftalloc analyze cost` and cost budgets use."""
 
-from __future__ import annotations
-
 import shlex
 from itertools import compress
 from pathlib import Path

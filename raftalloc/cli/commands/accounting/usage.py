@@ -1,7 +1,5 @@
 """`raftalloc usage`: usage of the fleet or a quota subtree, and usage and cost reports."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """`raftalloc analyze`: trends, efficiency, bottlenecks, forecasts and costs."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from functools import partial

@@ -1,7 +1,5 @@
 """The CSV form of the analyses."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from typing import TYPE_CHECKING, Any

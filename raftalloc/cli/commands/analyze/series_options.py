@@ -1,7 +1,5 @@
 """The options of `analyze forecast` that describe a series in a file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 

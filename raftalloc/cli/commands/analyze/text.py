@@ -1,7 +1,5 @@
 """The tables and charts of the analyses."""
 
-from __future__ import annotations
-
 from collections import Counter
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Print audit records as they arrive: as a table, JSON lines or CSV."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from typing import TYPE_CHECKING, Final

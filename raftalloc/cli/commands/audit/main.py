@@ -1,7 +1,5 @@
 """The `raftalloc audit` commands."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import asdict
 from itertools import islice

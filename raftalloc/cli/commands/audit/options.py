@@ -1,7 +1,5 @@
 """The options that select audit records."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`raftalloc audit verify`: check an export or an archive."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import groupby
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The calls that several `auth` commands make."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 

@@ -3,8 +3,6 @@
 The cluster has no list of certificates, so only those beside the CA's certificate can be named.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The `auth` commands for bindings, limits and the caller's own rights."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """`raftalloc auth role`: built-in and custom roles."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

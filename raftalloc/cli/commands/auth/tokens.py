@@ -1,7 +1,5 @@
 """`raftalloc auth token`: bearer tokens."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`raftalloc admin`: leadership transfer, snapshots, configuration checks and recovery."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

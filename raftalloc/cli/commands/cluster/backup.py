@@ -1,7 +1,5 @@
 """`raftalloc backup` and `raftalloc restore`."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

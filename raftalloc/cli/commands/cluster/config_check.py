@@ -1,7 +1,5 @@
 """`raftalloc admin check-config`: refuse a configuration before replicas restart with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 

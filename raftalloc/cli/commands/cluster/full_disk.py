@@ -1,7 +1,5 @@
 """Detect a full disk under a local cluster, whose stopped replicas cannot report it."""
 
-from __future__ import annotations
-
 import os
 from typing import TYPE_CHECKING, Final
 

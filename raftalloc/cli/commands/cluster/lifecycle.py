@@ -1,7 +1,5 @@
 """Check a cluster that `up` adds to the user's, and stop one for `down` or a signal."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 A backup uses paged API reads, so that each page can be retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """`raftalloc log`: offline access to a stopped replica's Raft log. Only `skip` writes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

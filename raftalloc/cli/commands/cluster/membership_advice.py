@@ -1,7 +1,5 @@
 """Advice on replicas that have yet to be added, or whose addresses do not answer."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING
 

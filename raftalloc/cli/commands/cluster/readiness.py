@@ -1,7 +1,5 @@
 """Wait for the replicas of a local cluster for as long as they make progress."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`raftalloc replica`: Raft membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """The rolling restart of `raftalloc up --restart`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Say which work a stopping cluster leaves behind, and when that work will stop."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2

@@ -3,8 +3,6 @@
 `raftalloc.server.setup` is slow to import, so each command imports it when it runs.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict

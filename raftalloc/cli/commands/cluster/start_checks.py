@@ -1,7 +1,5 @@
 """Refuse a start or restart that would lose a cluster's data or leave a replica down."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftalloc status`: replica and cluster health."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated

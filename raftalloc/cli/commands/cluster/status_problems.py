@@ -1,7 +1,5 @@
 """The problems with clocks, tables and stores that `raftalloc status` reports."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS

@@ -1,7 +1,5 @@
 """`raftalloc top`: a live dashboard of the cluster, fleet and queue."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass

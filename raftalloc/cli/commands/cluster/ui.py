@@ -1,7 +1,5 @@
 """The `raftalloc ui` command."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

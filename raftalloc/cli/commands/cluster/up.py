@@ -1,7 +1,5 @@
 """`raftalloc up` and `raftalloc down`: start and stop a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import signal

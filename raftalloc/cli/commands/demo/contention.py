@@ -4,8 +4,6 @@ Two weighted teams keep a LOW backlog for the query slots of a data warehouse, a
 requests of higher priority. A LOW job holds a whole archive until a CRITICAL request preempts it.
 """
 
-from __future__ import annotations
-
 from itertools import count, cycle
 from random import Random  # noqa: TID251 - seeded
 from typing import TYPE_CHECKING, Final

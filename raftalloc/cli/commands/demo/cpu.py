@@ -1,7 +1,5 @@
 """Measure how much of the machine the demo's own processes use."""
 
-from __future__ import annotations
-
 import os
 
 from raftalloc.agent import host

@@ -4,8 +4,6 @@ Nodes are plentiful. Providers, large GPUs and quotas are scarce, so some reques
 rejected.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

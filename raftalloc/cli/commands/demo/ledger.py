@@ -4,8 +4,6 @@ The ledger uses only events and shares no accounting code with the server. Reduc
 current usage is allowed; granting beyond capacity is a violation.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Parsed events and violation records for the demo's checks."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The watch resumes on another replica after a failure, so no grant is missed during failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

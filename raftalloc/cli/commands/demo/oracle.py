@@ -9,8 +9,6 @@ returns a list of violations:
 - `find_disagreements`: logs differ between replicas, have gaps or are out of order.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

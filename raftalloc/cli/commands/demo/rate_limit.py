@@ -1,7 +1,5 @@
 """The rate limit on the agents' model calls, and the check of its bound."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo.log import Violation

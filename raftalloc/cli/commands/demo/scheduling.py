@@ -1,7 +1,5 @@
 """Measure and check queue order, fair share and preemption, from the event log alone."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The cluster behind `demo --ui`: pools, a quota tree, reservations, rate limits and prices."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

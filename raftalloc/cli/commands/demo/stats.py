@@ -1,7 +1,5 @@
 """Client-side counters and latencies for the demo's display and report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

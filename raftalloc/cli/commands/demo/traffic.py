@@ -1,7 +1,5 @@
 """Endless traffic for `demo --ui`. Jobs last minutes, so that there is time to look at them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Run `demo --ui`: a busy cluster and its web UI, until Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

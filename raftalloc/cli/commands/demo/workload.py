@@ -9,8 +9,6 @@
 Every job has a lease and a duration, so its resources are freed even if the agent fails.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random  # noqa: TID251 - seeded

@@ -1,7 +1,5 @@
 """One-line descriptions of access control events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.cluster.access import describe_scope

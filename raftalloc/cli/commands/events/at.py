@@ -1,7 +1,5 @@
 """`raftalloc at`: run the list commands against a past state."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`raftalloc events history`: the allocations that overlap a period."""
 
-from __future__ import annotations
-
 from functools import partial
 from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """Print the allocation history as a table or CSV, with one row for each size of an allocation."""
 
-from __future__ import annotations
-
 import csv
 import json
 import sys

@@ -1,7 +1,5 @@
 """Join the periods of an allocation in the history into one entry for each size."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from fractions import Fraction

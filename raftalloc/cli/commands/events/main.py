@@ -1,7 +1,5 @@
 """`raftalloc events`: the append-only allocation event log."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """One-line descriptions of pool and reservation events."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli import output

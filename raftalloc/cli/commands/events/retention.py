@@ -1,7 +1,5 @@
 """Point to the audit archive when a listing reaches beyond the retention."""
 
-from __future__ import annotations
-
 from raftalloc.cli import output
 
 

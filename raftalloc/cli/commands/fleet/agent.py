@@ -1,7 +1,5 @@
 """`raftalloc agent`: run the node agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

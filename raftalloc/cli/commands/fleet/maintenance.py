@@ -1,7 +1,5 @@
 """The options of `node drain`, and its maintenance windows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """`raftalloc migrate`, and the migration reporting used by `node drain` and `node uncordon`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Annotated, Final
 

@@ -1,7 +1,5 @@
 """`raftalloc node`: manage the nodes and cluster-wide providers that supply resources."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer

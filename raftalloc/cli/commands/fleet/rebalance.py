@@ -1,7 +1,5 @@
 """`raftalloc rebalance`: plan, and optionally start, migrations that even out node load."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final
 

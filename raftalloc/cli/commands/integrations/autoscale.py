@@ -1,7 +1,5 @@
 """`raftalloc autoscale`: create and delete the machines of elastic pools."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`raftalloc export`: print the set-up, or keep a copy of cluster data in PostgreSQL or Redis."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
 

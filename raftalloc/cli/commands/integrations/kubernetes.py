@@ -1,7 +1,5 @@
 """`raftalloc kubernetes`: run the Kubernetes controller."""
 
-from __future__ import annotations
-
 import math
 from contextlib import aclosing
 from functools import partial

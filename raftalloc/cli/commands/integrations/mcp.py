@@ -1,7 +1,5 @@
 """`raftalloc mcp`: offer resource tools to a coding agent."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`raftalloc proxy`: serve leases, rate limits and budgets over HTTP."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftalloc ungate`: start the Kubernetes pods and Jobs that still wait after uninstalling."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """`raftalloc connect` and `raftalloc disconnect`: save and forget the user's connection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """`raftalloc invite`: bind a principal's roles, and put its credentials in one file."""
 
-from __future__ import annotations
-
 import os
 from contextlib import contextmanager
 from pathlib import Path

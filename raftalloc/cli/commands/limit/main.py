@@ -1,7 +1,5 @@
 """`raftalloc limit`: manage rate limits, and see why callers are throttled."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer

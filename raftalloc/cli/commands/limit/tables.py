@@ -1,7 +1,5 @@
 """Text output for rate limits."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`raftalloc pool`: manage shared, dedicated and elastic pools."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """Options shared by `pool` and the pool steps of `what-if`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """Tables and summaries for `raftalloc pool`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Warn of a new budget that is spent, and of a removed one that was all that admitted a team's calls."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Point out that a quota's limit on a rate caps allocations, and paces no calls."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING, Final
 

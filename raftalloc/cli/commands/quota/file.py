@@ -17,8 +17,6 @@ Each section replaces that quota's settings; other quotas are unchanged. A clust
 accepted, in which case its `[limits.*]` sections are read.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2

@@ -1,7 +1,5 @@
 """`raftalloc quota`: manage the quotas of agent types and their parent groups."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 

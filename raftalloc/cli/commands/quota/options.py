@@ -1,7 +1,5 @@
 """Command-line options for quota settings, generated from the quota field table."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import make_dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """`raftalloc quota rule`: manage and simulate automatic quota adjustments."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Annotated, Any, Final
 

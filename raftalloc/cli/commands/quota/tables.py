@@ -4,8 +4,6 @@ The tree has one row per quota and resource kind, with children indented below t
 agents as leaves. Optional columns are hidden when empty.
 """
 
-from __future__ import annotations
-
 from decimal import ROUND_FLOOR, ROUND_HALF_UP
 from functools import partial
 from typing import TYPE_CHECKING, Final

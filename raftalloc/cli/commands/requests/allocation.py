@@ -1,7 +1,5 @@
 """`raftalloc allocation`: inspect and change allocations and pending requests."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field
 from enum import StrEnum

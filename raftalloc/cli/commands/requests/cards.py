@@ -1,7 +1,5 @@
 """Name the physical cards in a listing. Allocations have only device numbers."""
 
-from __future__ import annotations
-
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 

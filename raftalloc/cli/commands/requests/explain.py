@@ -1,7 +1,5 @@
 """`raftalloc explain`: explain past, pending and hypothetical scheduling decisions."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """The table of `raftalloc queue list`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.api.v1 import queue_pb2, types_pb2

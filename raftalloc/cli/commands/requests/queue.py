@@ -1,7 +1,5 @@
 """`raftalloc queue`: scheduling settings and pending requests."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated

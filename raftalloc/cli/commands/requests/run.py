@@ -1,7 +1,5 @@
 """`raftalloc run`: hold resources on this machine while a command runs."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

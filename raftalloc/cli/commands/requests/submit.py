@@ -1,7 +1,5 @@
 """`raftalloc submit`: request resources."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Text output of allocations and pending requests."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Final
 

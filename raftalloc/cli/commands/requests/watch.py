@@ -1,7 +1,5 @@
 """`raftalloc watch`: follow the events of allocations and pending requests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from enum import StrEnum

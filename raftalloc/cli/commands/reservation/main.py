@@ -1,7 +1,5 @@
 """`raftalloc reservation`: reserve capacity for a future time window."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """Options shared by `reservation create` and the `reserve` step of `what-if`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Final
 

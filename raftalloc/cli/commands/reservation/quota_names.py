@@ -1,7 +1,5 @@
 """Warn about a reservation's quota names that may be misspelt."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

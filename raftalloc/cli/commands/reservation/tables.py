@@ -1,7 +1,5 @@
 """Tables and warnings for `raftalloc reservation`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError

@@ -1,7 +1,5 @@
 """`raftalloc certs`: manage the CA and certificates without contacting the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import aclosing

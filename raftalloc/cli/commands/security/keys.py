@@ -1,7 +1,5 @@
 """`raftalloc keys`: manage the keys for encryption at rest."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Annotated

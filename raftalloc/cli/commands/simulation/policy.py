@@ -1,7 +1,5 @@
 """`raftalloc policy`: counterfactual replay of the log under different settings."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Annotated, Any
 

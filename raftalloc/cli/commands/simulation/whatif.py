@@ -10,8 +10,6 @@ Each step is a small command line, parsed by a private Typer app:
 A file has one step per line, and `#` starts a comment. Options follow those of the real commands.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from functools import cache

@@ -5,8 +5,6 @@ a request of its own under `retry_key`. Everything else here only decides when t
 guess can reject a retry, but cannot admit a second holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

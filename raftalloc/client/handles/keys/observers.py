@@ -3,8 +3,6 @@
 A moved expiry does not prove a renewal, because an outage or a grant moves it too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, Protocol
 

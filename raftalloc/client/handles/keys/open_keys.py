@@ -1,7 +1,5 @@
 """The idempotency keys that one manager's calls of `acquire` are using."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The errors of a request whose idempotency key an earlier call has used."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 

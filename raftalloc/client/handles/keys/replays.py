@@ -3,8 +3,6 @@
 The cluster replays a grant after it has ended, when another agent may hold the resources.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ Each round is an ordinary call, so it occupies a batch for no longer than any ot
 the client's whole timeout: a short `wait` must not fail where a request without one would succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, Final, Self, TypeVar

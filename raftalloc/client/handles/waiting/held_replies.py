@@ -4,8 +4,6 @@ Such a request needs a call of its own. A client therefore returns to batches wh
 when many of its requests join the queue at once.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Submit requests until their wait ends. One that may have been applied is repeated exactly as it was sent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partial

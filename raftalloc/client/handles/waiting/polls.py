@@ -5,8 +5,6 @@ bounded size, so a grant costs the same however many requests wait. At a limit o
 requests are read periodically instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Renew the leases of pending requests. Those that were queued at about the same time share a call."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field

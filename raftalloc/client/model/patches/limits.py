@@ -1,7 +1,5 @@
 """Apply a patch to a rate limit: change the rates and settings that it names, and keep all others."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Convert the settings of `quota set` and `set_quota` to a patch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.quota_fields import FIELDS, FieldType

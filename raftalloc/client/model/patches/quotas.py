@@ -3,8 +3,6 @@
 The leader does this for an edit, and `what-if` for a simulated one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField

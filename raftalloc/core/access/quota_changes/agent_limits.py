@@ -1,7 +1,5 @@
 """Keep a per-agent limit from overriding a stricter one above it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.access.quota_changes.tree import Tree

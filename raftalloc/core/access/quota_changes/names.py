@@ -1,7 +1,5 @@
 """Keep a quota's name, and whatever refers to it, from passing to another tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from raftalloc.core.access.quota_changes.tree import Tree

@@ -1,7 +1,5 @@
 """Keep a subtree's nominal quota, and the part that it withholds from borrowers, from growing."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final

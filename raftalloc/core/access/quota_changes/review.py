@@ -15,8 +15,6 @@ The other settings could enlarge the subtree's rights, so:
 - A quota cannot move between two scopes, or be deleted with pending requests, reservations or delegations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The quota tree before or after a command."""
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.model.commands import ApplyQuotas, DeleteQuota, SetQuota

@@ -5,8 +5,6 @@ migrations: the deadline passes from the original to the replacement. A holder t
 by then keeps the replacement. Any other keeps the original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

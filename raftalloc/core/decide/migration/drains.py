@@ -8,8 +8,6 @@ A gang with a *strict layout* must keep all its members in one topology domain, 
 packing), or each in a different one (strict spreading).
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable
 from dataclasses import replace
 

@@ -17,8 +17,6 @@ The allocation table links the two by ID: the original's `replacement`, and the 
 `replaces`. Both are 0 outside a migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator
 from dataclasses import replace
 from typing import Final

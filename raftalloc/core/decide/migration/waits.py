@@ -8,8 +8,6 @@ A wait and its hold are one `CapacityAwaited` event, which has a hold if it name
 is the allocation that must move. `allowed_nodes` is a mask over fleet rows, or None for any node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable, Iterator
 from dataclasses import replace
 from typing import Final

@@ -12,8 +12,6 @@ node stays idle before it is retired. The cooldown also serves here as the measu
 and as the grace period of a migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -7,8 +7,6 @@ is the log index of its last change. A command gives the version that it expects
 must be new, or `ANY_VERSION`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import fields, replace
 from itertools import accumulate

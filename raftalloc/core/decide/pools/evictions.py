@@ -10,8 +10,6 @@ request, which the members of a gang share. A `supplier` is a fleet row.
 Each victim's notice names the `eviction_id` as its preemptor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import replace
 from typing import Final

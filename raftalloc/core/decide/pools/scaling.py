@@ -27,8 +27,6 @@ A `PoolNodeChanged` is both the event and the stored record of a node that the a
 also the reason given for retiring a surplus node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

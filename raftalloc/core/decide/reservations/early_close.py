@@ -8,8 +8,6 @@ The caller's own named draws without a lease end at once. No holder watches thos
 cancel a reservation in order to release them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

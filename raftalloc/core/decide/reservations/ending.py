@@ -1,7 +1,5 @@
 """End a reservation together with its draws."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from raftalloc.core.decide.allocations import build_ended_event

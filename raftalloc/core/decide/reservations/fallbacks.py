@@ -1,7 +1,5 @@
 """Find the work that named a reservation but runs on other nodes (see `draws.fleet_parts`)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -22,8 +22,6 @@ freed capacity from lower priorities (see `scheduler.capacity_waits.waits`).
 `relocation` finds the new suppliers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import replace
 from typing import Final

@@ -7,8 +7,6 @@ only shrinks it always fits:
       |-- added amounts --|-- everything --|
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

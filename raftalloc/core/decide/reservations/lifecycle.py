@@ -5,8 +5,6 @@ result. `templates` handles the reservations that are booked later, and `guarant
 A booking plan has one reservation slot for each node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from raftalloc.core.access import protection

@@ -12,8 +12,6 @@ is always accepted, and placement then admits only work that ends in time. A dra
 A reservation that begins before the window and fits nowhere else keeps the node until the notices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core import work

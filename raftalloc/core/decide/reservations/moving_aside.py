@@ -5,8 +5,6 @@ put back, or else placed elsewhere in their own windows. If one fits nowhere, it
 search starts over. Nothing moves unless all of them fit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from dataclasses import replace
 from typing import Final

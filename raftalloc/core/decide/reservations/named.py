@@ -10,8 +10,6 @@ the size and end of a booked one. Any other change books it anew. A single windo
 becomes a template too, under the ID that it had.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Only the resources of the suppliers that a reservation leaves are placed again, 
 stays free for the rest of its window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Relocate a reservation without the rule `guaranteed_reservations`, which replaces this with `guarantees`."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from raftalloc.core.decide.reservations.ending import end_reservation

@@ -1,7 +1,5 @@
 """Cancel a reservation without the rule `early_close_notices`, which replaces this with `early_close`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.decide.allocations import build_ended_event

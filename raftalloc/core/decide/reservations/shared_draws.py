@@ -10,8 +10,6 @@ never exceeded. `early_close` handles a cancellation.
 Only draws that were granted with the rule `revocable_ends` are marked as shared.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from functools import partial

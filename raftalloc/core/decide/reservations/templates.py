@@ -14,8 +14,6 @@ from lower priorities. The wait ends once the window is booked or over (see
 `scheduler.capacity_waits.waits`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import fields, replace
 from functools import partial

@@ -7,8 +7,6 @@ A call can also carry its own cost, `COST_NANOS`. Its tokens then go in the `COS
 a sum of calls with and without a cost can still be priced either way.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

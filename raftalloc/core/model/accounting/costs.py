@@ -1,7 +1,5 @@
 """Prices and holders' use reports. The storage rules of `commands` and `events` apply."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -3,8 +3,6 @@
 See docs/internals/money.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Final

@@ -1,7 +1,5 @@
 """Permissions, built-in roles, and the commands and events of access control."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

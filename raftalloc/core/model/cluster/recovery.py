@@ -6,8 +6,6 @@ its rules. They are written only after an operator has asked for the mode.
 Storage format: append fields with defaults; never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

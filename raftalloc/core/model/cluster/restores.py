@@ -9,8 +9,6 @@ The restore writes its entry at that index, and the counters follow the index (`
 needs no new command, event or field, so it works under every rules version.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.quotas.calendars import format_utc

@@ -8,8 +8,6 @@ Storage format: append fields with defaults; never rename, reorder or reuse them
 `Event` union is also stored. The event reference is generated from the class docstrings.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftalloc.base.frozen import fast_init

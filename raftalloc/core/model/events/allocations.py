@@ -1,7 +1,5 @@
 """Events of an allocation's life cycle."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.base.frozen import fast_init

@@ -1,7 +1,5 @@
 """Events of leadership, rules versions and idempotency."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.base.frozen import fast_init

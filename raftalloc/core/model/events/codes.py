@@ -1,7 +1,5 @@
 """Node states and reasons that events record."""
 
-from __future__ import annotations
-
 from typing import Final
 
 HOUR_MS: Final = 3_600_000

@@ -1,7 +1,5 @@
 """Events of nodes, providers and placement scoring."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.core.model.quantities import Vector

@@ -1,7 +1,5 @@
 """Events of preemption."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

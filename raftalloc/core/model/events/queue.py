@@ -1,7 +1,5 @@
 """Events of the queue and its planned starts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.base.frozen import fast_init

@@ -1,7 +1,5 @@
 """Events of quotas, budgets and delegations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftalloc.core.model.commands import (

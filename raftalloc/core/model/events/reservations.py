@@ -1,7 +1,5 @@
 """Events of reservations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 

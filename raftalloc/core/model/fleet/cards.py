@@ -5,8 +5,6 @@ away, the same event *withholds* its units. They return when a later reading sho
 operator returns them, or when the reports stop.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -7,8 +7,6 @@ entries an hour. The retry time is replicated state and fires identically on eve
 Storage format: append fields with defaults; never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

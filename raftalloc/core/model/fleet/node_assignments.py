@@ -1,7 +1,5 @@
 """Commands for an external scheduler, such as kube-scheduler, that has the last word on nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -8,8 +8,6 @@ A plain registration records no layers, and neither do rules 1 and 2. They are t
 value that an operator may have set is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

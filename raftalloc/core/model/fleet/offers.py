@@ -1,7 +1,5 @@
 """The resource kinds that a command adds to the fleet."""
 
-from __future__ import annotations
-
 from raftalloc.core.model import commands
 from raftalloc.core.model.fleet import pools
 

@@ -5,8 +5,6 @@ placement policy, a list of tenants or a node template. Storage format: append f
 never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

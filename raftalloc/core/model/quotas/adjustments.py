@@ -8,8 +8,6 @@ overwrite it. `quota.adjustment` decides when rules fire.
 Storage format: append fields with defaults; never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

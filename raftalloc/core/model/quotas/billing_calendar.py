@@ -4,8 +4,6 @@ Time zone rules depend on the host, so the leader writes the zone's offsets to t
 (`service.billing_zone`). The storage rules of `commands` and `events` apply.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Calendar period boundaries in integer arithmetic. Times are UTC; weeks start on Monday."""
 
-from __future__ import annotations
-
 from typing import Final
 
 DAILY: Final = 1

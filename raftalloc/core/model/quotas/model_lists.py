@@ -1,7 +1,5 @@
 """A quota's list of allowed models: shell patterns, each for a whole name with its letter case."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 

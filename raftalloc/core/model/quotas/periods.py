@@ -8,8 +8,6 @@ except for rates, which integrate to a count: requests for `api_quota` and queri
 is 10^-9 of the currency unit, or one token.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.quantities import DURATION_MS_MAX, base_kind, unit_scale

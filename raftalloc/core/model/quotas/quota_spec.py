@@ -3,8 +3,6 @@
 Storage format: append fields with defaults; never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

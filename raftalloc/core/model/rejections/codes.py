@@ -1,7 +1,5 @@
 """Rejection codes, and the fields and numbers that have a special meaning."""
 
-from __future__ import annotations
-
 from typing import Final
 
 QUOTA_EXCEEDED: Final = "QUOTA_EXCEEDED"

@@ -1,7 +1,5 @@
 """Render a rejection's message and remedy."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

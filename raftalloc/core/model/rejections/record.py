@@ -1,7 +1,5 @@
 """The stored form of a rejection."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Final

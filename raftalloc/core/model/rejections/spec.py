@@ -1,7 +1,5 @@
 """The definition of a rejection code: its gRPC status and wording."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal
 

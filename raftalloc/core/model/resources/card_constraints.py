@@ -1,7 +1,5 @@
 """Test a constraint on `gpu.memory_gb` against each card of a node: the rule `constrained_cards`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from raftalloc.core.model.commands import IN, Constraint

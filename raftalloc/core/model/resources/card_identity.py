@@ -1,7 +1,5 @@
 """Identify the physical card behind a device number. `api.gpu_cards` describes the attributes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Read the memory of GPU cards, and convert a size to a share of one. All sizes are in MiB."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final

@@ -4,8 +4,6 @@ A custom kind exists once a node, a provider or a pool's template has offered it
 name that is more likely a mistake, such as `cpus` or `memroy`, cannot be one.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -4,8 +4,6 @@ A name covers every card whose model has it as whole words: `a100` covers `NVIDI
 `a10` does not. A model kind is such a name used as a kind. Only quotas have amounts of it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

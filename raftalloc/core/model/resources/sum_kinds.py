@@ -1,7 +1,5 @@
 """Sum kinds, such as `disk.*`, which stands for `disk` and all its subtypes. Only limits name one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Final

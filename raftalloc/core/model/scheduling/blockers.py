@@ -4,8 +4,6 @@ Events store a blocker as one string, `TYPE:KIND:NAME`, so that it can be a dime
 The format and the type names are permanent.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftalloc.core.model import rejections

@@ -1,7 +1,5 @@
 """Evaluate node attribute constraints and detect contradictory ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from operator import ge, gt, le, lt

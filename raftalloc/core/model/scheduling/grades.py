@@ -4,8 +4,6 @@ Within a class, work without a subpriority neither preempts nor is preempted. It
 class's lowest grade as a preemptor, and its highest as a victim.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.commands import CRITICAL, LOW

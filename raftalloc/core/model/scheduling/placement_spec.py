@@ -9,8 +9,6 @@ Storage format, nested in `Allocate` and `Queued`: append fields with defaults; 
 reorder them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

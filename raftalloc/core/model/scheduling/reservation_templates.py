@@ -5,8 +5,6 @@ into range or a trigger fires. Storage format: append fields with defaults; neve
 them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

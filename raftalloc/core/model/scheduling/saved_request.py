@@ -3,8 +3,6 @@
 Storage format, nested in `Granted`: append fields with defaults; never rename or reorder them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final, cast
 

@@ -1,7 +1,5 @@
 """Say what one request waited for, from the blocker in its event."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.scheduling import blockers

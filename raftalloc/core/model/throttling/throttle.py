@@ -4,8 +4,6 @@ A cost is a `Vector` over `DIMENSIONS`, in whole units and without zeros. A limi
 its provider's name and a scope, which says which callers it covers.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Rate limiting events. The storage rules of `events` apply."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Final

@@ -8,8 +8,6 @@ CPUs may be preempted, but not one of 3, nor two of 2 together.
 would be -1 after the loss of 3. A *position* is one level on a quota's path in the tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -24,8 +24,6 @@ member considers the `ROWS_MAX` earliest registered nodes, excluding those with 
 planned starts. Provider resources must already be free.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 

@@ -22,8 +22,6 @@ smallest shortfall by the cost rules of `priority`. It then frees any quota stil
 victims are rows of the allocation table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ The victims get a notice, and the request gets a claim that starts at the end of
 A `Sought` event records when the request next searches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.commands import LOW, LOWER_PRIORITY, NO_RECLAIM

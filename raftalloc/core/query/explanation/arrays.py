@@ -4,8 +4,6 @@ Members start one by one, each on its first option that fits. A query cannot gra
 each option's members as an elastic gang on a copy of the free capacity, and adds up their charges.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ chosen by fewest failing filters, readiness, smallest relative shortfall, then r
 With alternatives, blocker sets are reported for each option and the change for the easiest one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations
 from typing import Final

@@ -1,7 +1,5 @@
 """A contest is one request and its advised changes, beside what each queue bucket needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Final

@@ -4,8 +4,6 @@ Each excluded node is counted under the first placement filter that it fails (se
 `placement.filters`). Conflicts with future reservations come last, as `reserved`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

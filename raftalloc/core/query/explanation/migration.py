@@ -4,8 +4,6 @@ A migration is explained as a new request with one extra filter, `ELSEWHERE`. If
 the target node rules it out regardless of capacity, that is the only blocker reported.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Compare candidate nodes by policy cost, soft rule violations and resulting load."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ Only work that gets its other resources and its quota can take a node. A thousan
 a full database take no cores from a request that waits for an API.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

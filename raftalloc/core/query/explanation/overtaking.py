@@ -1,7 +1,5 @@
 """Report the running work that overtook a request, by the rule that let it go first."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

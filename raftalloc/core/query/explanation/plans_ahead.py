@@ -3,8 +3,6 @@
 Planning is lazy, so most of those plans do not exist until the request tries to start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

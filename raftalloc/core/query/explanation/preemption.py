@@ -4,8 +4,6 @@ The victim search is repeated with one more protection lifted each time. The fir
 plan is the cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

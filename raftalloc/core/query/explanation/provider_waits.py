@@ -3,8 +3,6 @@
 The queue for nodes concerns it only if a plan is in its way, or if the provider's holders leave room for other work.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

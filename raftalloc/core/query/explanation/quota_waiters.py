@@ -4,8 +4,6 @@ Such a request can neither start nor keep capacity, so it takes nothing that the
 For example, a team at its limit of 4 cores does not get the cores that another team releases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property

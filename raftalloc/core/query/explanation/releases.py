@@ -1,7 +1,5 @@
 """Find what must be released so that a whole gang fits, or a request that overlaps reservations."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 import numpy as np

@@ -10,8 +10,6 @@ A queue that cannot take the request's turn is left out: one that waits only for
 node or provider that the request has now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

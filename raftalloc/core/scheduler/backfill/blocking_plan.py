@@ -7,8 +7,6 @@ three plans keep 1, 2 and 1 of them. A request for 2 is told about the second pl
 Without the rule `recorded_blockers`, no plan is named.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

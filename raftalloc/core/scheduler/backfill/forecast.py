@@ -8,8 +8,6 @@ For example, 2 cores are free, 6 more are released at 10:00, and 4 are reserved 
 are free throughout 10:00 to 11:00, but only 4 throughout 10:00 to 12:00.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Decide whether the head of a queue bucket needs a plan, and what keeps it from getting one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core import work

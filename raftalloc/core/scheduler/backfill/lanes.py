@@ -9,8 +9,6 @@ their node. It is the first of its lane, and gets a plan before smaller work ove
 Lane numbers differ between replicas. Compare them only for equality.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -9,8 +9,6 @@ on that end would start days from now, and keep nothing today. With the rule `op
 Reservations still count on imposed ends, which exist to make way for them.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

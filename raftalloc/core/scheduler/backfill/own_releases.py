@@ -6,8 +6,6 @@ Ordinary placement would plan cards 0 to 2, and keep all three idle. This plans 
 This is part of the rule `certain_starts_keep_capacity`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ label is kept out of the racks of the planned nodes, unless it ends before the p
 Claims are protected as well as the plans that the caller passes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

@@ -6,8 +6,6 @@ And a request that could preempt or reclaim from the plan's owner would take the
 These checks compare two requests. `core.preemption` chooses the actual victims.
 """
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.fairshare.borrowers import (
     BorrowingOverlay,

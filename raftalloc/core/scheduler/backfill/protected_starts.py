@@ -4,8 +4,6 @@ Without the rule `firm_claims`, only rank counts. A claim of its own then gives 
 other requests' plans, and neither does `precedence.may_pass`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftalloc.core.model.events import Queued

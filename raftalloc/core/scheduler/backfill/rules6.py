@@ -3,8 +3,6 @@
 They are the heads of the first `depth` blocked buckets of the whole queue, whatever those wait for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ The groups are kept until a bucket opens or closes. A grant that competes with n
 a few comparisons for each shape, however long the queue is.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

@@ -4,8 +4,6 @@ The result for a pending request improves only when a plan changes, so a grant n
 It depends on the agent, so a probe that stands for a whole bucket must use `loosest_plans`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -11,8 +11,6 @@ Like planning, tightening is lazy: it happens when a request is about to use a s
 `Promised` event. `spare_access` applies the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ For each refilled node, the hold therefore keeps a *standby node* too. The refil
 absorbing the passing work. Like planning, widening happens when a request is about to overtake the owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ For example, a request needs all 8 cores of a node on which a service without an
 search can succeed until that service is released, however many timed jobs end.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -4,8 +4,6 @@ A change to a node or provider marks the plans on it as `unchecked`, and `settle
 A request that loses its plan stays in the queue, and can get a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from itertools import islice
 

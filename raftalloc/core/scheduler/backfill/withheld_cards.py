@@ -4,8 +4,6 @@ A holder that is stopped properly leaves its card by the next report. Without it
 would meanwhile lose its other resources to the work behind it, or preempt again.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -3,8 +3,6 @@
 The placement requirements come from the original's saved request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from raftalloc.core.model.events import Queued

@@ -7,8 +7,6 @@ keeps out lower priorities, and the wait then takes what its rivals have left.
 A *rival* is a pending request that outranks the wait, or a wait of higher priority.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

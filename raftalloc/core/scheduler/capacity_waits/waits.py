@@ -18,8 +18,6 @@ doubling intervals. It keeps no quota. Up to 128 wait at once, not counting lowe
 drained node. The rest are retried on their timers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -20,8 +20,6 @@ Reviews need no timer. Rank matters only when something is decided, so each peri
 This needs the rule `bounded_ageing`. Without it, timers raise every bucket's head (`Queue.level_at`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Only a bucket's head gets `Aged` events. Without the rule `bounded_ageing`, ever
 per `ageing_ms` waited, and the requests behind a head are scheduled at its level.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column

@@ -8,8 +8,6 @@ For example, a bucket has requests for 3, 4, 2 and 1 hours, and a reservation ne
 minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice

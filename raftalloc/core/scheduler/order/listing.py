@@ -1,7 +1,5 @@
 """Put all pending requests in the queue order."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

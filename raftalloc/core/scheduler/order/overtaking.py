@@ -5,8 +5,6 @@ it needs, except those that were ahead in its line. Reading this from the live a
 nothing per grant, and needs no state.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -1,7 +1,5 @@
 """Compare two requests in the queue order. One of them may be new."""
 
-from __future__ import annotations
-
 from raftalloc.core.fairshare import agents, counting, drf, nominal, team_turns
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import victims

@@ -13,8 +13,6 @@ The later request may instead need victims. If it has just become a head, its vi
 has yet to run. With the rule `searches_first`, admission pauses until that search has run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

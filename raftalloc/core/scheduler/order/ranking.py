@@ -4,8 +4,6 @@ A bucket ranks as the request to try next: its head, unless `cursors` has moved 
 Its *own rank* ignores that a requeued victim follows its preemptor (`victims`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

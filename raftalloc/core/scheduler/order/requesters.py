@@ -4,8 +4,6 @@ Shares belong to *requesters*: an agent type, with the request's ranking resourc
 Many buckets have the same requester, so each distinct requester is ranked once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

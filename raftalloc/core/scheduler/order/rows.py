@@ -1,7 +1,5 @@
 """Evaluate the keys of the queue order for many pending requests at once, as columns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Age the new head of a bucket without the rule `bounded_ageing`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftalloc.core.model.events import (

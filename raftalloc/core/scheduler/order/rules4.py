@@ -1,7 +1,5 @@
 """Find the claims behind a bucket's blocked head without the rule `claims_in_any_order`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raftalloc.core.model.events import Queued

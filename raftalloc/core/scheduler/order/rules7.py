@@ -1,7 +1,5 @@
 """Order queue buckets without the rule `total_order`: a requeued victim is compared only with the next one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Rank a requeued victim no earlier than its pending preemptor, or it would take back what it has freed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftalloc.core import work

@@ -3,8 +3,6 @@
 A `Column` here holds either pool indexes, or one number for each entry of `Batch.pools`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

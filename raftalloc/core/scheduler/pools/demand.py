@@ -19,8 +19,6 @@ them, and their layout, such as one per node (`apart`) or several on one node (`
 defines the fields, and `sizes` packs the batches onto nodes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator
 from dataclasses import replace

@@ -6,8 +6,6 @@ An empty node has no allocations or reservations, and is as good as a new one. F
     spare  = unused + nodes that may still be ordered
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property

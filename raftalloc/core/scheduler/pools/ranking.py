@@ -11,8 +11,6 @@ Each criterion breaks the ties of the one before:
 6. The oldest pool.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

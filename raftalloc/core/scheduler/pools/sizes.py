@@ -12,8 +12,6 @@ size breaks ties. It goes to the nodes that are empty or on order, and then to p
 Without that rule, the largest work is packed first, and goes to the oldest pool with room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -16,8 +16,6 @@ from:
     unused nodes     the spare nodes that need no new order
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable
 from dataclasses import replace

@@ -10,8 +10,6 @@ For example, a request for 10 members of 30 s arrives at 0 s, and the boot time 
 room for 2 of them from 40 s on. Rounds start at 40, 70 and 100 s, so only 4 members need a new node.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -12,8 +12,6 @@ The caller first tries the guess of `likely_run`. Failing that, it checks that `
 `longest_run` then finds the latest cutoff that does.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace

@@ -4,8 +4,6 @@ A release wakes every bucket that its quota blocks. If a thousand agents each wa
 helps only one of them, and the others need no new screen.
 """
 
-from __future__ import annotations
-
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.state.queue.buckets import SlotMask

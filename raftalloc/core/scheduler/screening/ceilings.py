@@ -9,8 +9,6 @@ At 9:50, a bucket behind the owner passes only if it has a request for at most 1
 Needs have the shape (kinds, slots).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

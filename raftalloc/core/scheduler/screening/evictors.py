@@ -1,7 +1,5 @@
 """Select the queue buckets that `backfill.precedence.may_pass` may let pass a plan as its evictors."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

@@ -3,8 +3,6 @@
 The checks are a subset of those in `placement.filters` and `placement.lookahead`.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import accumulate, pairwise
 

@@ -1,7 +1,5 @@
 """The least that the requests of queue buckets need, as arrays."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

@@ -4,8 +4,6 @@ The checks are a subset of those in `backfill.planned_quota.find_conflict`. All 
 under that quota.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -3,8 +3,6 @@
 The checks are a subset of those in `placement.pipeline.choose_provider`.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -10,8 +10,6 @@ is all 32. Its probe, a trial request for the group's smallest amount, fits with
 halved. The upper half's probe for 17 cores fails, which blocks 16 buckets in one attempt.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

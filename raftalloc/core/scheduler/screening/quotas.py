@@ -3,8 +3,6 @@
 The checks are a subset of those in `quota.checks`. All the buckets must be under that quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

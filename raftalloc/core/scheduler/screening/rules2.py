@@ -16,8 +16,6 @@ For example, a quota exhausts its burst time and a request waits. A second later
 may be enough to start it. A replica that kept running does not retry it, so a restored one must not.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -4,8 +4,6 @@ Trying a blocked bucket can then move its cursor, which changes the order in whi
 So a bucket is ruled out only if it is blocked for any duration.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column

@@ -4,8 +4,6 @@ The queue order then depends on which buckets pass, so the result must never cha
 `total_order`, there is no such state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

@@ -3,8 +3,6 @@
 This bounds the wake-ups in `candidates`, from a summary that lasts until some bucket's blocker changes.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import numpy as np

@@ -5,8 +5,6 @@ whether leftover capacity is usable. It changes only through the event `Workload
 across replicas and after a restore.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftalloc.core.model.events import WorkloadSet

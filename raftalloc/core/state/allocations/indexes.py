@@ -13,8 +13,6 @@ The fast-path kernel calls `link_part` and `unlink_part`, so they must compile w
 are plain functions for that reason, and accept either arrays or memoryviews.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast
 

@@ -29,8 +29,6 @@ memory, which are faster for single values. A write to a live row must follow `t
 `set`, so that a snapshot in progress still sees the old values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Literal, get_args

@@ -1,7 +1,5 @@
 """Decide on which nodes a request could ever run, whatever runs on them now."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np

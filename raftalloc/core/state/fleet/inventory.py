@@ -15,8 +15,6 @@ constraints and GPU models, and drops the others. `eligible_mask` combines a nod
 - `access_mask`: it is not in a dedicated pool, unless the request's quota is admitted to that pool.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence

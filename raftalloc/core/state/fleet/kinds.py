@@ -7,8 +7,6 @@ A derived kind, such as `gpu:a100` or `disk.*`, has a column for the quotas' sak
 At the limit, a new kind takes the column of an unused one (`state.unused_kinds`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, Vector, base_kind, kind_scope

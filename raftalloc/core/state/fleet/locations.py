@@ -1,7 +1,5 @@
 """A cache of decoded allocation locations, for queries that list many allocations."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

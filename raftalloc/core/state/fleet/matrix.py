@@ -9,8 +9,6 @@ Negative free capacity counts as zero: it is not bounded by the fleet's size, so
 weight could overflow. Fleet-wide sums use Python ints to avoid overflow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -8,8 +8,6 @@ Requests with the same requirements share a filter, which the loops of `node_sea
 `placement.best_fit` fills the cache, and the fleet clears it when a node's eligibility may have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

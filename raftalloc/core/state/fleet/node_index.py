@@ -20,8 +20,6 @@ All later demands share the last entry, which is reset on each use. A parameter 
 The functions that the kernel calls must compile with Numba.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import numpy as np

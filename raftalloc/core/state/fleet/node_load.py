@@ -13,8 +13,6 @@ or reserved work (see `placement.pressure`). Reports and settings only schedule 
 fires as a timer, so that a new threshold for a large fleet is applied in bounded steps.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import numpy as np

@@ -13,8 +13,6 @@ A set of GPUs is a signed 64-bit mask, as in the allocation table. `excluded` is
 The code must stay within numba's subset of Python, and call no other module (see `columnar.jit`).
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import numpy as np

@@ -8,8 +8,6 @@ When an operator moves a node to another pool, an eviction clears it of the work
 there.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

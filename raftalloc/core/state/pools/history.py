@@ -6,8 +6,6 @@ An order for a machine fails if, for example, none registers within the pool's s
 exactly. `Backoff` delays new orders after failures, as when the cloud provider is out of stock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

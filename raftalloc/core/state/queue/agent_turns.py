@@ -8,8 +8,6 @@ of the agent with the lowest turn.
 Only the last services are stored. The rest is derived from the requests and allocations.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

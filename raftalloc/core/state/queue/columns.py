@@ -1,7 +1,5 @@
 """The fields that order pending requests, as arrays. Derived from the requests."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

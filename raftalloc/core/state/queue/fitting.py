@@ -1,7 +1,5 @@
 """Compare the amounts that queue buckets need with those that nodes have free."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column, Mask

@@ -16,8 +16,6 @@ To break ties by a field of the request, add a `ByField` to `KEYS`. Before a rel
 off under older rules, here and in the buckets, and give it bounds in `fastpath.order_bounds`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar

@@ -8,8 +8,6 @@ more hours to drain.
 The excess does not depend on how the time is divided into entries, so folding the events reproduces it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ allocations that were already running at its start count as *long-running*. The 
 wait for those, and lasts twice as long.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The plans of all pending requests, indexed by request and by supplier."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Protocol

@@ -15,8 +15,6 @@ CPU, a whole GPU and the provider `db`:
 The members' slices have equal lengths, except in a gang with `roles`, whose members' demands differ.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, Flag, auto, unique
 from itertools import islice

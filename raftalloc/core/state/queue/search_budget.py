@@ -7,8 +7,6 @@ A search counts against its request's priority and all lower ones, so lower prio
 budget of a higher one. Only searches that emit an event count, because a restored replica repeats others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

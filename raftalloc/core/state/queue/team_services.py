@@ -1,7 +1,5 @@
 """The latest grants from the queue to each quota, by which teams take turns; see `fairshare.team_turns`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple

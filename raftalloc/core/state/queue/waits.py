@@ -7,8 +7,6 @@ A wait claim has two IDs. `owner_id` is the running allocation that must move. `
 request that was built to search for victims, and their preemption notices name it as the preemptor.
 """
 
-from __future__ import annotations
-
 from raftalloc.core.model.scheduling.waits import CapacityAwaited
 from raftalloc.core.state.queue.plans import PlannedStart, build_wait_plan, kind_of_wait
 

@@ -19,8 +19,6 @@ Example: an account has spent 400 of 1,000 unit-ms at time 0, and its rate is 2.
 threshold at 200 ms and is exhausted at 300 ms, unless the rate changes first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Usage is derived from active allocations and open reservations. It is computed w
 per-agent limit is set and tracked only while one exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from zlib import crc32

@@ -5,8 +5,6 @@ too, but only while it has spent something in the current period. In this module
 selects the quota's own accounts.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ Under any other, a *short* allocation, which lasts at most one window, commits t
 a *long* one a whole window. Amounts are in the scale of the account's load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, count

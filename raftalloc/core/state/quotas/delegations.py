@@ -12,8 +12,6 @@ Example: a delegation has 100 GPU-seconds. An allocation of 2 GPUs for 30 s leav
 After 10 s, `unspent` is 40 + 2 * 20 = 80. A release at that time makes `remaining` 80 too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

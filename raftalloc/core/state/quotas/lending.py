@@ -32,8 +32,6 @@ Arrays are (rows, kinds) int64. Each change updates one chain (a quota and its a
 first) in O(depth). They are maintained only while some quota has lending settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ Example: `risk` is created under `red` by entry 5, moved to `blue` by entry 8 an
 Its changes are `(5, "red"), (8, "blue"), (9, DELETED)`, so its events in entries 6 and 7 are `red`'s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Each `find_` function maps a name to a description of one such record, for use in error messages.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from raftalloc.core import work

@@ -6,8 +6,6 @@ current time, and the uncommitted balance still never rises between events. They
 account's load.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ The empty tenant, that of an unscoped caller, is the whole cluster.
 Without the rule `tenant_names`, every caller is treated as unscoped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol

@@ -13,8 +13,6 @@ count limits and soft enforcement, at no cost to trees without one. A quota's ve
 index of its last change, or 0 if it is implicit or unversioned.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat

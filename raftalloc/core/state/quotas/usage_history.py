@@ -23,8 +23,6 @@ Example with a half-life of one hour: 8 cores are charged at time 0 (w = 1) and 
 (w = 2), so offset = 8 * 1 - 8 * 2 = -8. Usage is then 8 / 2 = 4 cores, and an hour later 8 / 4 = 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from math import isqrt
 from typing import Final

@@ -5,8 +5,6 @@ template that books them (`ReservationDefined`); a `booking` here is either even
 recurring, conditional or named reservation. Only templates have names.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core import work

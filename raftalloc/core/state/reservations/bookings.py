@@ -11,8 +11,6 @@ The index is derived. The order of its entries can differ between replicas, and 
 on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

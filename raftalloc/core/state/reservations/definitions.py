@@ -1,7 +1,5 @@
 """Find the definition of a reservation, and count the definitions whose number is limited."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core import work

@@ -5,8 +5,6 @@ A `history` maps each principal to its disjoint windows, in ascending order. Its
 of their last recorded window, so the expired ones come first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

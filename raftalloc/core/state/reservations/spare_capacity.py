@@ -13,8 +13,6 @@ at 100 and 300, and row 0, filled in later, has one at 200:
     by row    first  [2, 0, 0]    counts  [1, 0, 2]
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

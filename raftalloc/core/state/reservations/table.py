@@ -10,8 +10,6 @@ single reservation is a group of one. `decide.reservations.guarantees` handles t
 risk. A `node_id` parameter can name any supplier. A template books a group for each of its windows.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace

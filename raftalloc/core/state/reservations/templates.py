@@ -5,8 +5,6 @@ series, or one when its condition is met. A named one keeps its template after b
 can be found and changed by name. See `decide.reservations.templates`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One token bucket of every copy of a limit, as columns. Each operation equals that of `Bucket`."""
 
-from __future__ import annotations
-
 from copy import copy
 from typing import Final
 

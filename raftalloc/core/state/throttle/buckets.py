@@ -1,7 +1,5 @@
 """A token bucket, and the buckets of one limit."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftalloc.core.model.quantities import Vector

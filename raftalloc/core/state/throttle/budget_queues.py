@@ -1,7 +1,5 @@
 """An index of the holders that wait for each budget. Calls to different providers can share one."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 

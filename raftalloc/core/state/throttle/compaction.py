@@ -1,7 +1,5 @@
 """Return the memory of a dictionary that has shrunk. Python does so only on a later insertion."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ from here. That gives the same result as changing every record, so the table aff
 snapshot. It keeps no history, so the cost of a read does not depend on the number of changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from copy import copy
 from typing import Final

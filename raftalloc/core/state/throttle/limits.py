@@ -10,8 +10,6 @@ The records are immutable, so a snapshot shares them instead of copying. A holde
 latest `RateDrawn` event, which also answers a retry of that token request.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

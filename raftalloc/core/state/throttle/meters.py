@@ -10,8 +10,6 @@ corrected after a long outage or a long call still counts exactly once. A `confi
 need not, because its limiter will supply the same totals as the baseline of a new one.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An index of the allocations that have a request rate, by who holds them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ A holder that sleeps through a pause of the provider, or waits for a budget, has
 only in `records` and `groups`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A tree covers one limit and one priority, and a team stays in it while it has a 
 departments are those at its latest token request, so moving or deleting a quota visits no waiter.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ typed client, because that client's watch has no bookmarks or read timeout. It a
 U+0085, which any user can put in an annotation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """A local copy of a Kubernetes collection, kept current by listing and watching."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Write Kubernetes events, which `kubectl describe` shows."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from hashlib import blake2b
 from http import HTTPStatus

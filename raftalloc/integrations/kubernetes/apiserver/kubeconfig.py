@@ -1,7 +1,5 @@
 """Read and merge kubeconfig files by kubectl's rules."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """An httpx transport built on aiohttp, which uses less CPU per request than httpx's default."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Follow the LimitRanges and ResourceQuotas, which decide whether a new pod is created."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

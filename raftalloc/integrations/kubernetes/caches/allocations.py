@@ -1,7 +1,5 @@
 """A local copy of the controller's allocations and pending requests."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ Of the pods that share a claim, only the *payer* is charged for it. Until one of
 each must be granted the GPUs, or it could start beyond its quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Follow the DeviceClasses and ResourceSlices, and add their GPUs to the nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.quantities import DEVICE_UNITS

@@ -8,8 +8,6 @@ An expected pod has the defaults of LimitRanges, but lacks whatever else admissi
 a Job has had a real gated pod, that *sample* corrects its expected pods, until the template changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

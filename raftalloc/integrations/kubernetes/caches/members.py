@@ -1,7 +1,5 @@
 """An index of the pods by raftalloc agent ID. A group member has two: its own and its group's."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.integrations.kubernetes.apiserver.api import PODS

@@ -1,7 +1,5 @@
 """Indexes of the pods that are on a node or on their way to one."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final

@@ -7,8 +7,6 @@ For one namespace, a node may be:
     avoided   usable, but better left alone
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import cached_property, partial

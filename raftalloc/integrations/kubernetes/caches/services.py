@@ -1,7 +1,5 @@
 """Find the pods that belong to a Service, since kube-scheduler spreads those by default."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.kubernetes.apiserver.api import Resource

@@ -1,7 +1,5 @@
 """The connections and caches that node discovery and pod scheduling share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

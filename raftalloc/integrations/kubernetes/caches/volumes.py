@@ -1,7 +1,5 @@
 """Follow the PersistentVolumeClaims, without which kube-scheduler gives a pod no node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 

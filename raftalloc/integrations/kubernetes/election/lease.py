@@ -5,8 +5,6 @@ the start of its last successful renewal. A standby takes over once it has seen 
 duration, which leaves time for the holder's last writes to arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -5,8 +5,6 @@ certificate, and names the caller in headers. Those headers count only on a conn
 certificate.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

@@ -6,8 +6,6 @@
 Errors are Kubernetes `Status` objects, so their messages show in `kubectl describe hpa`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from http import HTTPStatus

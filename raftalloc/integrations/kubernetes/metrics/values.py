@@ -4,8 +4,6 @@ A query returns one value, which is 0 for an empty queue. A query that cannot be
 that a HorizontalPodAutoscaler (HPA) reports it and keeps its scale.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

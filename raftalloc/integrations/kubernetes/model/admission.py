@@ -4,8 +4,6 @@ Everything else that admission does is learned from a real pod (see `workloads.s
 be, because a pod that a ResourceQuota refuses is never created.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 

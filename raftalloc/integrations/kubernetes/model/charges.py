@@ -4,8 +4,6 @@ Until a claim is allocated, its size may be a range. The pod then needs quota fo
 get, and a node with room for the least. If only that fits, it is handed over (see `placement.handover`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import reduce

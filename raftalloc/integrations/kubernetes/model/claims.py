@@ -1,7 +1,5 @@
 """ResourceClaims, their templates, and the references of pods to them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, DEVICE_UNITS

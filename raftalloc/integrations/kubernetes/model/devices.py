@@ -3,8 +3,6 @@
 Each GPU gets the resource name that a device plugin would give it, so that both count alike.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple

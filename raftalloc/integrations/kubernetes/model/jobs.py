@@ -7,8 +7,6 @@ A Job's *minimum* is the fewest pods with which it may run. If that is below its
 is *elastic*: it starts with the pods that fit, and outlives the loss of some. Otherwise it is *rigid*.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Final

@@ -7,8 +7,6 @@ record is therefore a preferred node affinity term, which matches no node and so
     raftalloc.io/pod-uid In [UID], raftalloc.io/group In [GROUP], raftalloc.io/allocation-id In [ID]
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.integrations.kubernetes.model import naming

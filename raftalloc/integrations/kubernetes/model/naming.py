@@ -7,8 +7,6 @@ allocations for one Kubernetes cluster share a workflow ID. An agent ID identifi
     group/NAMESPACE/GROUP/CLUSTER
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ raftalloc's constraints cannot express, such as one with alternatives, becomes a
 controller puts that attribute on the matching nodes, and the request only requires it to exist.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The fields of a Kubernetes node that the controller keeps, and its registration."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import chain, islice, repeat

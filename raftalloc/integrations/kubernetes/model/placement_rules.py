@@ -1,7 +1,5 @@
 """A pod's placement rules that only kube-scheduler evaluates."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.integrations.kubernetes.model.node_filter import Requirement, parse_requirement

@@ -3,8 +3,6 @@
 During a resize in place, the spec has the *desired* requests, and the status has the *actual* ones.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ Unmanaged pods are kept as well, because they use the capacity of nodes. A *grou
 are granted together. Annotations request the resources of providers, such as an API quota.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from contextlib import suppress

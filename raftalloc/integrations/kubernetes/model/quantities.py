@@ -4,8 +4,6 @@ A canonical unit is raftalloc's integer unit of an amount: a MiB of memory or di
 thousandth. For example, `cpu: 500m` becomes 500, and `memory: 1Gi` becomes 1024.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

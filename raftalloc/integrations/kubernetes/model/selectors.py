@@ -1,7 +1,5 @@
 """Recognize the CEL selectors that only compare a device's attributes with constants. Nothing is evaluated."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Final
 

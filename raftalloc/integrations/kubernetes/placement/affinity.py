@@ -11,8 +11,6 @@ then offered to it or excluded, depending on where the first one went.
 Nodes are named by field, because a hostname label need not be the name or be unique.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

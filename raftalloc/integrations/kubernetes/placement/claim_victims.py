@@ -3,8 +3,6 @@
 Evicting the owner of such an allocation frees no GPU while another pod uses the claim.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The pods of a group become one gang. Pods of equal shape form a *role* of it, so
 launcher and eight workers has two roles.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple

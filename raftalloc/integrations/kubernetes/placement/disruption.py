@@ -5,8 +5,6 @@ passes any number of them. The pods are therefore also counted against each budg
 Suspending a Job ignores budgets, so all of its pods are counted if it cannot go on without the victims.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 

@@ -24,8 +24,6 @@ rules exclude no node, it is approved for an ordinary request that preempts.
 stores an `Approval`, and has the request resubmitted with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -3,8 +3,6 @@
 `UNPLACED` is a placeholder node: an allocation on it keeps its quota but uses no node's capacity.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.allocator_pb2 import RebindRequest, ResizeRequest

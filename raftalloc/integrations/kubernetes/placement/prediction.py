@@ -14,8 +14,6 @@ Amounts come in two forms:
 The result only decides whether to hand a pod over (see `handover`). It changes nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ Invariant: a pod is evicted only for pods that the API server has accepted, and 
 label. A victim keeps running until its eviction, and is spared if the request is cancelled first.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.types_pb2 import Allocation

@@ -1,7 +1,5 @@
 """Complete a request with the terms that depend on the cluster's nodes and pods."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU

@@ -6,8 +6,6 @@ Evicting the others would then lose their work without making space for the pree
 are first checked together (see `disruption`), and if one is stuck, raftalloc is asked to choose others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

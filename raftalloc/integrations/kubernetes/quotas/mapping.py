@@ -3,8 +3,6 @@
 For example, `requests.cpu: "2"` and `pods: "10"` correspond to `{"cpu": 2000, "allocations": 10}`.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 from math import ceil
 from typing import TYPE_CHECKING, Final

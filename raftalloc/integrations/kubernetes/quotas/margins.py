@@ -4,8 +4,6 @@
 that the original limit allows.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from itertools import chain

@@ -11,8 +11,6 @@ A published ResourceQuota is never read as a source.
 Limits are raised by *margins*, for the usage that only the overwritten side counts (see `margins`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Run the controller's components side by side."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Protocol
 

@@ -1,7 +1,5 @@
 """Keep a local copy of some raftalloc state current, by loading it and then watching events."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final

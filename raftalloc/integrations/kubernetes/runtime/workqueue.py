@@ -1,7 +1,5 @@
 """A queue of keys to reconcile, with retries, after client-go's workqueue."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 

@@ -4,8 +4,6 @@ The cause comes first, in the terms of Kubernetes: a full quota reads like a Res
 a lack of nodes like a FailedScheduling event. No text names a workload of another namespace.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.quotas_pb2 import GetQuotaUsageRequest

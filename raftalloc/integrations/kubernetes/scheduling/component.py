@@ -1,7 +1,5 @@
 """Assemble node discovery and pod scheduling, and report on their health."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ Labels become attributes. Two cases depend on the pods that wait:
 - A node whose labels fill `ATTRIBUTES_MAX` is *crowded*. It keeps those that waiting pods select on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Final

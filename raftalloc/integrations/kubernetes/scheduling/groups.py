@@ -30,8 +30,6 @@ Each reconciliation finds the group in one of these phases. No phase is stored, 
     running     a member runs, or waits as a single                           `_maintain`
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field, replace

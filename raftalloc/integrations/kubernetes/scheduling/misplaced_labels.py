@@ -1,7 +1,5 @@
 """Report the queue label on workloads where it has no effect, because their pods do not inherit it."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final

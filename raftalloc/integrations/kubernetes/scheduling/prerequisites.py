@@ -4,8 +4,6 @@ The API server accepts such a pod, but kube-scheduler gives it no node. Its requ
 and could preempt for that quota.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import TYPE_CHECKING, Protocol
 

@@ -1,7 +1,5 @@
 """Serve the controller's /metrics, /healthz and /readyz."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Such a pod already uses its resources, so it must not wait for them. It gets the
 allocation, which is then moved and enlarged like that of a resized pod, even beyond the quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ An *agent* is the raftalloc agent ID of a pod or group. Its usual course is `sub
 the request asks only for quota: the allocation's node is `UNPLACED`, and kube-scheduler chooses one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -19,8 +19,6 @@ Four rules make this safe after a crash and with stale caches:
 4. Every decision follows from the current pods and allocations, never from a transition.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

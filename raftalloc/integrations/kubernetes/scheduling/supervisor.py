@@ -17,8 +17,6 @@ the kubelet has not applied yet is charged if possible, but never causes an evic
 An allocation that frees its node moves to the placeholder `UNPLACED`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Record events that explain why a pod's request is pending."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1.allocator_pb2 import Blocker, ExplainRequest

@@ -4,8 +4,6 @@ A gang forms once the waiting pods and the members that have already succeeded r
 In a group of 4 of which 3 have succeeded, the retry of the last pod is a gang by itself.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -7,8 +7,6 @@ A ResourceQuota counts a pod only once it exists. The pods that resumed Jobs hav
 therefore *claimed*, or several Jobs would be resumed into the same room.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 

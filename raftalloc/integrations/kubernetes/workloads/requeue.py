@@ -6,8 +6,6 @@ If it has preempted or lacked an image, and was never ready, it has a *failed st
 preempt until it has been ready.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -11,8 +11,6 @@ Of similar Jobs, only one is sampled for that last reason, and the others assume
 same to their pods.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

@@ -10,8 +10,6 @@ Invariant: an untracked pod that is not deleted is tracked again, at once if it 
 created a replacement meanwhile, but that is gated, and is deleted again.
 """
 
-from __future__ import annotations
-
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The controller's writes to Jobs and their pods. Each returns False if the object had changed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 

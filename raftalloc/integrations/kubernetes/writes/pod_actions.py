@@ -3,8 +3,6 @@
 The *gate* is the scheduling gate that hides a pod from kube-scheduler until it has an allocation.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 

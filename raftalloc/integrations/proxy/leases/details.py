@@ -1,7 +1,5 @@
 """Remember the parts of a reply that would cost the leader too much to read for every call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Give an error its HTTP status, and put it in the terms of the JSON body."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

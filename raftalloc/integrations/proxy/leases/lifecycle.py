@@ -1,7 +1,5 @@
 """Acquire, renew, read and release an allocation, whether it is waiting or granted."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, notices_pb2

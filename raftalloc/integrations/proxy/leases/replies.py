@@ -1,7 +1,5 @@
 """Describe an allocation, and the caller's quotas, as JSON."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.api.gpu_cards import GpuCard, list_cards

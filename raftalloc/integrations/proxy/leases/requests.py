@@ -1,7 +1,5 @@
 """Convert the JSON body of a new allocation to its request message."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Check the method, path and headers of a call, and answer it."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

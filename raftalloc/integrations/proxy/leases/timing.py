@@ -1,7 +1,5 @@
 """Decide when a holder must renew, and when it is told that its allocation will end."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """`raftalloc usage` for the fleet and for quota subtrees, now and in the past."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

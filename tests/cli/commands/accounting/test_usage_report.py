@@ -1,7 +1,5 @@
 """`raftalloc usage report`: its request and output formats."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

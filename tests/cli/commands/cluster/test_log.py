@@ -1,7 +1,5 @@
 """`raftalloc log` on intact and damaged Raft logs."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import TYPE_CHECKING, Any

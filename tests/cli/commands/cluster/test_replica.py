@@ -1,7 +1,5 @@
 """`raftalloc replica`: listing and changing the Raft members."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`raftalloc status` when a replica has diverged."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.api.v1 import admin_pb2

@@ -1,7 +1,5 @@
 """`raftalloc up`, `down` and other commands against a real single-replica cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The demo's exit code and report, and when it keeps its data."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Each check of the demo's oracle detects its violation and passes a clean run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.api.v1.events_pb2 import Event

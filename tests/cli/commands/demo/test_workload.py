@@ -1,7 +1,5 @@
 """The demo's workload, fleet and statistics."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

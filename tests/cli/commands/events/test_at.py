@@ -1,7 +1,5 @@
 """`raftalloc at` runs the list commands at a past index or time."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The requests and output of `migrate`, `node drain` and `rebalance`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

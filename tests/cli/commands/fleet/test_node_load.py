@@ -1,7 +1,5 @@
 """Reporting and displaying a node's measured load."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2

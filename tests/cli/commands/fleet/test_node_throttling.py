@@ -1,7 +1,5 @@
 """Node throttling on the command line."""
 
-from __future__ import annotations
-
 from raftalloc.api.v1 import fleet_pb2, queue_pb2
 
 

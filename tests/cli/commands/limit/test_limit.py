@@ -1,7 +1,5 @@
 """`raftalloc limit`, and the display of throttling events."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

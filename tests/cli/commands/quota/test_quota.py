@@ -1,7 +1,5 @@
 """The requests and output of `raftalloc quota`, with options and with files."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields
 

@@ -1,7 +1,5 @@
 """`raftalloc quota rule`: adding, removing, listing and trying adjustment rules."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

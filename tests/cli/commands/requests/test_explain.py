@@ -1,7 +1,5 @@
 """The output of `raftalloc explain` for pending, past and hypothetical requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2

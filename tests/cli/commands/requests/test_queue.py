@@ -1,7 +1,5 @@
 """The requests and output of `raftalloc queue`."""
 
-from __future__ import annotations
-
 import json
 import time
 

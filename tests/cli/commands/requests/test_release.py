@@ -1,7 +1,5 @@
 """`raftalloc allocation release` releases by ID or filter, in batches."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The requests and output of `submit`, `watch`, `explain` and `allocation`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

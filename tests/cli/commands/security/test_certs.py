@@ -1,7 +1,5 @@
 """`raftalloc certs`, and the certificates it makes."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

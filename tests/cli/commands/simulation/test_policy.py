@@ -1,7 +1,5 @@
 """`raftalloc policy evaluate` compares the recorded and replayed runs of a data directory."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`raftalloc what-if`: parsing steps and printing their outcomes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An independent verifier accepts the blocker analysis of directed and random states."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import replace
 from typing import TYPE_CHECKING

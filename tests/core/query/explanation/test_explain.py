@@ -1,7 +1,5 @@
 """Explanations of pending requests: the verdict, the blockers and the filter that excludes each node."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands

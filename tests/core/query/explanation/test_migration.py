@@ -1,7 +1,5 @@
 """Explanations of failed migrations, checked by the independent verifier."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model import commands, rejections

@@ -1,7 +1,5 @@
 """Backfill limits its searches per second and its live plans."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.model.commands import CRITICAL, LOW, MEDIUM, SetQueue

@@ -1,7 +1,5 @@
 """Admission, backfill, listings and comparisons agree on the order of random queues."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import numpy as np

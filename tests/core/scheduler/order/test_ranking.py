@@ -1,7 +1,5 @@
 """Edge cases of queue order: priority, ageing, shares and weights."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftalloc.core.fairshare import drf

@@ -3,8 +3,6 @@
 The replicas of all trees stay up and take turns, because a machine's speed drifts within minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext

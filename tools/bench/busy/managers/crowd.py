@@ -1,7 +1,5 @@
 """Start a process of real managers from any source tree, and collect what they have done."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

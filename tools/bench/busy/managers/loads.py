@@ -1,7 +1,5 @@
 """Loads of real managers: a deep queue, a fan-out and a surge. Each tree runs its own client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

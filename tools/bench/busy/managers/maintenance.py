@@ -1,7 +1,5 @@
 """Restarts, crashes and slow disks on three replicas, under a deep queue at half its unpaced rate."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -4,8 +4,6 @@ Each agent has its own `ResourceManager`, with its own session and connections. 
 this module too, with their own client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

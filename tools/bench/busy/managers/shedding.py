@@ -4,8 +4,6 @@ One core cannot run enough managers to overload a replica that has another. The 
 shares its core with busy processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Work that has nothing to do with a queue, and should not add to its cost."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Earlier releases run this package too, so it imports only names that they have.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random  # noqa: TID251 - seeded

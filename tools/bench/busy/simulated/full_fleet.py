@@ -7,8 +7,6 @@ depth. At depth 0, one request that does not wait follows each release.
 per depth.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import math

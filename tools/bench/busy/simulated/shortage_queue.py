@@ -4,8 +4,6 @@ Each release and each request is a log entry of its own. Run as a module, it pri
 shortage.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Run the simulated loads on the `raftalloc` package of any source tree, and name their figures."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path

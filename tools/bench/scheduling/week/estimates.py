@@ -1,7 +1,5 @@
 """Ask for the start estimates of a sample of the waits, and compare them with the real starts."""
 
-from __future__ import annotations
-
 import time
 from math import inf
 from typing import Final

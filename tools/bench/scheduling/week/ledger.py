@@ -1,7 +1,5 @@
 """Measure a schedule from its events and the agents' own records, without reading the cluster's state."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

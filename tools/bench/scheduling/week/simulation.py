@@ -7,8 +7,6 @@ Rules 5 repeat each failed victim search every 15 seconds, which would take minu
 ticks only repeat searches, they come every `IDLE_TICK_MS`. The count of such searches is then a lower bound.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compare variants of the week. Each figure pools the runs of all seeds, unless it names one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from math import inf

@@ -1,7 +1,5 @@
 """The tasks of five types of compliance agents. They depend on the seed, and not on the schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import count

@@ -1,7 +1,5 @@
 """The facts that every oracle uses: the committed log, the programs' calls and the injected faults."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

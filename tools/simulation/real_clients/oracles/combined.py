@@ -1,7 +1,5 @@
 """All oracles of one run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tools.simulation.real_clients.oracles.holders import HolderOracle

@@ -12,8 +12,6 @@
 | result | What a call on a handle reports as done is in the log. |
 """
 
-from __future__ import annotations
-
 import math
 from itertools import combinations, product
 from typing import TYPE_CHECKING

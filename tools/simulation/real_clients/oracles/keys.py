@@ -6,8 +6,6 @@
 | slow-retry | Without a recent fault, a retry makes its request within two seconds of the expiry. |
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING
 

@@ -14,8 +14,6 @@
 | leak | Nothing is held once all callers have left and their leases have run out. |
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`raftalloc replay --table`: compare scheduling settings on the same trace."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`raftalloc replay --elastic`: compare a fixed fleet with elastic pools of the same nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import typer

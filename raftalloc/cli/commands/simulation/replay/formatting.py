@@ -1,7 +1,5 @@
 """Format the figures that several replay reports show."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.cli.output import format_duration

@@ -5,8 +5,6 @@ A normal run prints one report. `--table` compares scheduling settings on the sa
 with published GPU packing results.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any

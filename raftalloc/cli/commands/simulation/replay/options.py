@@ -1,7 +1,5 @@
 """The options of `raftalloc replay`, and the combinations that are allowed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path

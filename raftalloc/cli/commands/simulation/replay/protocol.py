@@ -1,7 +1,5 @@
 """`raftalloc replay --protocol fgd`: compare placement policies with published GPU packing results."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 import typer

@@ -1,7 +1,5 @@
 """Print the report of a single replay."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 

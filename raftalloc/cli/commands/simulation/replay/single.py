@@ -1,7 +1,5 @@
 """Replay a trace once, in a local simulation or against a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 

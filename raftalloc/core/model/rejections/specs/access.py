@@ -1,7 +1,5 @@
 """Rejections for roles, tokens and principals."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.rejections.codes import (

@@ -1,7 +1,5 @@
 """Rejections for requests that the fleet cannot place."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.rejections.codes import (

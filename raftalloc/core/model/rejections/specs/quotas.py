@@ -1,7 +1,5 @@
 """Rejections for quotas and budgets."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftalloc.core.model.rejections.codes import (

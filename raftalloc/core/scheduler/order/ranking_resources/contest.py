@@ -8,8 +8,6 @@ A ranking resource counts only if several agent types need it. Otherwise a team 
 something that it alone uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from itertools import islice
 

@@ -4,8 +4,6 @@ A change only marks what it affects, through the `on_` methods. `current` does t
 While any plan exists, it also runs after each event, because a new order can let a request pass a plan.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import compress

@@ -1,7 +1,5 @@
 """Check the cached ranking resources against ones that are computed afresh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Group requests by what they need of which supplies, and find the tight supplies of all at once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace

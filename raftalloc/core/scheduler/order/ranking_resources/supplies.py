@@ -1,7 +1,5 @@
 """Count how many times each need fits in a supply, if nothing else took from it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ Beyond `SEARCHES_MAX` starts, the suppliers that the remaining requests could us
 until an estimate of when those have run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

@@ -9,8 +9,6 @@ at 13:00 would have to end at 14:00. Instead, the reservation is marked at risk 
 leaves it without a node until the pool has added one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import accumulate

@@ -9,8 +9,6 @@ A stream of reservations could otherwise starve that work. A reservation respect
 - The wait holds and wait claims that `waits.holds_ahead` selects.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from raftalloc.core import work

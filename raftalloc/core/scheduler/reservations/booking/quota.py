@@ -6,8 +6,6 @@ For example, a quota has a limit of 10 cores. An allocation of 4 runs into the w
 of 3 overlap the window but not each other. The expected usage is 4 + 3, so 3 more can be reserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -24,8 +24,6 @@ Two things besides booked reservations can be in the way: capacity that is kept 
 Planning changes nothing. `decide.reservations` turns the result into events.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from copy import copy

@@ -11,8 +11,6 @@ the suppliers of the latest booked one.
 This needs the rule `later_occurrences`. Without it, only booked occurrences count.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Plan a request that names a reservation, and find the waiting draws that it must not pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

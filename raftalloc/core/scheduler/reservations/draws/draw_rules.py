@@ -1,7 +1,5 @@
 """Choose, by the rules version, how a draw treats its unreserved kinds and its window."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Protocol
 

@@ -12,8 +12,6 @@ such a request has a second option, its *fallback*: an ordinary allocation that 
 A request that names none has its own options for that.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, fields, replace

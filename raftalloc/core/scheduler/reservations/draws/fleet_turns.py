@@ -4,8 +4,6 @@ Nothing records what blocks such a draw. It is tried in every pass while its res
 fast path is off meanwhile. A draw is not tried if a smaller one ahead of it has just failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import numpy as np

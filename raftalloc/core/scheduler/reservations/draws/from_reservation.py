@@ -39,8 +39,6 @@ of the first, and then the reservation moves to another node while the draw stay
 So every draw lowers `remaining`, but only a draw on the current supplier lowers `held` and `devices`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ A waiting draw that `needs_fleet` competes for its unreserved kinds with the who
 `fleet_parts`). So it starts in `start_pending`, which admission calls at its turn.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Generator, Iterator
 from dataclasses import replace

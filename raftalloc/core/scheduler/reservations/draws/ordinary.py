@@ -1,7 +1,5 @@
 """Treat a draw as an ordinary request for its unreserved kinds (the rule `ordinary_draws`)."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from raftalloc.core.model.events import Queued

@@ -16,8 +16,6 @@ A quota is a row number, and a resource kind is a column number.
 A `Group` is the reservations that were booked together.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 They must be free now and until the window closes. A draw that waits for them gets no plan and no victims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import replace
 

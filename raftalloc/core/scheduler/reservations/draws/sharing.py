@@ -22,8 +22,6 @@ The members of a gang start together, from one reservation group, and an elastic
 fewer. Those of an array start independently.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Generator, Iterator
 from dataclasses import replace

@@ -15,8 +15,6 @@ For example, A and B share 8 cores with equal weights. A holds all of them, and 
 draws end, its pending requests may not take the freed cores, so B starts once 4 are free.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

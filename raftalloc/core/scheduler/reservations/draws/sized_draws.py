@@ -3,8 +3,6 @@
 Such a request has a single demand, so its share is fixed when it arrives.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftalloc.core import work

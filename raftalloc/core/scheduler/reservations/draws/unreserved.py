@@ -5,8 +5,6 @@ example, a request for a GPU and 4 CPUs draws the GPU from a reservation of GPUs
 the same node's free capacity. Without the rule, every kind must be reserved.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Select the reservation windows that a request may draw from, by its quota and its duration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final

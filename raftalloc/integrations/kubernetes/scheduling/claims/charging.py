@@ -16,8 +16,6 @@ If all three fail, the supervisor records the event `ResizeRejected` and has the
 If the allocation that has the GPUs ends before another has them, see `recovery`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace

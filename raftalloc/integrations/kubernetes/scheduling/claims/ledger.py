@@ -10,8 +10,6 @@ The ledger lists these in `view.allocations.retained`, so that the scheduler doe
 calls to the cluster and is kept only in memory. After a restart, the `adopt_` methods rebuild it from the caches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

@@ -18,8 +18,6 @@ ends. To charge them beyond the quota at once would let the namespace use them t
    as drawn (see the core's `draws.overruns`), so the namespace cannot draw it again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -10,8 +10,6 @@ claim's GPUs as unused, and a pod that is granted them waits in kube-scheduler. 
 allocation, the GPUs are not charged at all.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

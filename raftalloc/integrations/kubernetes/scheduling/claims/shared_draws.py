@@ -4,8 +4,6 @@ Every waiting pod of a claim requests its GPUs, and all but the charged pod give
 cannot give up the only reserved kind that it has, so the claim would stay charged twice.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model.quantities import GPU
