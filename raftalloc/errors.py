@@ -21,11 +21,9 @@ The state machine returns rejections as `Rejection` values. Operational errors u
 and violated invariants are assertion failures that stop the replica.
 """
 
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class RaftallocError(Exception):

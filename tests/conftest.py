@@ -9,7 +9,7 @@ import re
 import shutil
 import socket
 import subprocess
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator, Iterator
     from pathlib import Path
 
-T = TypeVar("T")
 
 _CLEANUP_TIMEOUT_S = 10.0
 _CLEANUP_ITERATIONS_MAX = 10
@@ -250,7 +249,7 @@ def _own_config_home(_config_homes: Iterator[str]) -> Iterator[None]:
 class Run(Protocol):
     """Runs a coroutine on a new event loop."""
 
-    def __call__(self, coroutine: Coroutine[Any, Any, T], timeout: float = WAIT_TIMEOUT_S) -> T:
+    def __call__[T](self, coroutine: Coroutine[Any, Any, T], timeout: float = WAIT_TIMEOUT_S) -> T:
         """Return its result. Fail if it times out or leaves tasks running."""
 
 
@@ -299,7 +298,7 @@ def _other_tasks() -> list[asyncio.Task[Any]]:
 def run() -> Run:
     """`run(coroutine())` runs a coroutine from a synchronous test."""
 
-    def runner(coroutine: Coroutine[Any, Any, T], timeout: float = WAIT_TIMEOUT_S) -> T:
+    def runner[T](coroutine: Coroutine[Any, Any, T], timeout: float = WAIT_TIMEOUT_S) -> T:
         return asyncio.run(_run_and_check_tasks(coroutine, timeout))
 
     return runner

@@ -3,6 +3,7 @@
 import inspect
 import json
 import pickle
+from annotationlib import Format
 
 import pytest
 
@@ -17,7 +18,7 @@ KINDS = [
 def with_every_field(kind):
     if not inspect.isfunction(kind.__init__):
         return kind("text")
-    parameters = inspect.signature(kind).parameters
+    parameters = inspect.signature(kind, annotation_format=Format.STRING).parameters
     return kind(**{name: SAMPLES.get(each.annotation, name) for name, each in parameters.items()})
 
 

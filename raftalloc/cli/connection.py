@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Concatenate, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Concatenate, Final
 
 import typer
 
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.security.files import TlsFiles
 
-Result = TypeVar("Result")
 
 TIMEOUT_SECONDS: Final = 10.0
 REPORT_TIMEOUT_SECONDS: Final = 90.0
@@ -124,7 +123,7 @@ class Connection:
         """Return whether the caller may be a tenant. Without credentials, it is the principal `local`."""
         return bool(os.environ.get("RAFTALLOC_TOKEN") or self.tls())
 
-    def call(self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
+    def call[Result](self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
         """Run `operation` with a new client, close the client and return the result."""
 
         async def run() -> Result:

@@ -6,6 +6,7 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
     nodes = [node async for node in client.fleet.list_all_nodes()]
 """
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -46,7 +47,6 @@ from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.security.files import TlsFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
     from types import TracebackType
     from typing import Self
 

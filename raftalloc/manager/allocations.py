@@ -1,7 +1,7 @@
 """The allocation methods of `ResourceManager`."""
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from raftalloc.api.v1 import (
@@ -30,9 +30,6 @@ from raftalloc.manager.requires.holds import Owner
 from raftalloc.manager.requires.self_waits import SelfWaitGuard
 from raftalloc.manager.sync_handles import not_a_decorator
 from raftalloc.values.quantities import Amount
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Sequence
 
 
 class AllocationMixin(ManagerBase):

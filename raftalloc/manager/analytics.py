@@ -1,5 +1,6 @@
 """The analysis and price methods of `ResourceManager`."""
 
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import analytics_pb2
@@ -11,13 +12,11 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.groupings import split_groupings
 from raftalloc.values.kinds import parse_kind
+from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration, Timestamp, is_bare_date, to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
     from raftalloc.replay.counterfactual.effect import ReplayEffect
-    from raftalloc.values.quantities import Amount
 
 
 class AnalyticsMixin(UsageMixin):
@@ -111,7 +110,7 @@ class AnalyticsMixin(UsageMixin):
         *,
         since: Duration | Timestamp = "24h",
         increase: Amount | None = None,
-    ) -> ReplayEffect:
+    ) -> "ReplayEffect":  # noqa: UP037 - `inspect.signature` evaluates it
         """Replay recent history in this process, with more of a bottleneck's resource or quota.
 
         Args:

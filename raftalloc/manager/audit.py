@@ -1,7 +1,8 @@
 """The audit trail methods of `ResourceManager`."""
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftalloc.api.v1 import audit_pb2
 from raftalloc.client.model.audit import AuditExport, AuditLog, AuditRecord
@@ -10,9 +11,6 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.manager.usage import UsageMixin
 from raftalloc.values.text import show, to_text
 from raftalloc.values.times import Duration, Timestamp, to_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 RECORDS_DEFAULT: Final = 1000
 

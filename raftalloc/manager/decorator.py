@@ -13,19 +13,15 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, ref
 
 from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.requires.futures import is_bare
 from raftalloc.manager.requires.holds import Call, Hold, blocking_request, lazy_holds, warn_once
 from raftalloc.manager.requires.lazy_results import Held, extend_hold
-
-if TYPE_CHECKING:
-    from raftalloc.client.rpc.loop_thread import LoopThread
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 # All functions that one of these decorators returns share a code object.
 _CONTEXT_MANAGER: Final = cast("Any", contextmanager)(iter).__code__
@@ -98,7 +94,7 @@ class Requirement:
         self._async_results: dict[object, type | None] = {}
         """By the code of a plain function, the asynchronous protocol of its last result."""
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function: Callable[..., Any]](self, function: Function) -> Function:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise InvalidRequest(
                 "requires",

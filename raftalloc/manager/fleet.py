@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import (
@@ -25,8 +26,6 @@ from raftalloc.values.times import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
     from raftalloc.client.handles.rebalance import Plan
 
 _log = logging.getLogger(__name__)
@@ -218,7 +217,12 @@ class FleetMixin(ManagerBase):
         )
         await self._client.allocator.terminate(request)
 
-    async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
+    async def rebalance(
+        self,
+        *,
+        max_moves: int = 10,
+        apply: bool = False,
+    ) -> "Plan":  # noqa: UP037 - `inspect.signature` evaluates it
         """Plan migrations that even out node utilization, and optionally start them.
 
         Args:

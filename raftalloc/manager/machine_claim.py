@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.agent.machine_lock import MachineLock
-    from raftalloc.client.rpc.transport import Response, Transport
+    from raftalloc.client.rpc.transport import Transport
 
 
 @dataclass(slots=True)
@@ -122,7 +122,7 @@ class ClaimingTransport:
         self.stream = inner.stream
         self.close = inner.close
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,

@@ -14,14 +14,14 @@ import functools
 import inspect
 import os
 import weakref
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, Unpack, overload
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Concatenate, Unpack, overload
 
-from raftalloc.client.client import TIMEOUT_S, check_reachable
+from raftalloc.client.client import TIMEOUT_S, Client, check_reachable
 from raftalloc.client.handles.allocation import discard
 from raftalloc.client.handles.reservation import discard_reservation
 from raftalloc.client.handles.session import discard_all
-from raftalloc.client.model.requests import Priority
+from raftalloc.client.model.requests import Priority, ResourceRequest
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
@@ -30,6 +30,7 @@ from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.analytics import AnalyticsMixin
 from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.copies import restore_copy
+from raftalloc.manager.decorator import Requirement
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
 from raftalloc.manager.pools import PoolMixin
@@ -39,23 +40,17 @@ from raftalloc.manager.requires.holds import blocking_request
 from raftalloc.manager.scheduling import SchedulingMixin
 from raftalloc.manager.setup import SetupMixin
 from raftalloc.manager.sync_handles import SyncAllocation, SyncReservation, to_blocking
+from raftalloc.security.files import TlsFiles
+from raftalloc.values.quantities import Amount
+from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
     from types import TracebackType
     from typing import Self
 
-    from raftalloc.client.client import Client
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
-    from raftalloc.client.model.requests import ResourceRequest
     from raftalloc.client.rpc.loop_thread import LoopThread
-    from raftalloc.manager.decorator import Requirement
-    from raftalloc.security.files import TlsFiles
-    from raftalloc.values.quantities import Amount
-    from raftalloc.values.times import Duration
-
-T = TypeVar("T")
 
 
 class ResourceManager(
@@ -435,7 +430,7 @@ class SyncResourceManager:
         """The asynchronous RPC client, as in `manager.run(manager.client.fleet.drain(...))`."""
         return self.asynchronous.client
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the manager's event loop and wait for it.
 
         Args:
@@ -472,7 +467,7 @@ class SyncResourceManager:
     ) -> None:
         self.close()
 
-    def _run(
+    def _run[T](
         self,
         coroutine: Coroutine[Any, Any, T],
         undo: Callable[[T], Coroutine[Any, Any, None]] | None = None,

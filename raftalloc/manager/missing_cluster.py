@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.transport import Response, Transport
+    from raftalloc.client.rpc.transport import Transport
 
 ADVICE: Final = (
     "no cluster was found for this user, so this program runs its own embedded allocator; to use a "
@@ -57,7 +57,7 @@ class AdvisingTransport:
         self.stream = inner.stream
         self.close = inner.close
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,

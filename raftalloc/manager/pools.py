@@ -1,8 +1,8 @@
 """The pool methods of `ResourceManager`."""
 
 import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import pools_pb2
 from raftalloc.client.handles import pools
@@ -13,9 +13,6 @@ from raftalloc.manager.base import ManagerBase
 from raftalloc.values.keywords import parse_enum
 from raftalloc.values.quantities import Amount, parse_limits
 from raftalloc.values.times import Duration, Timestamp, parse_index_or_time
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 _log = logging.getLogger(__name__)
 

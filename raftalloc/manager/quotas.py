@@ -1,7 +1,8 @@
 """The quota and budget methods of `ResourceManager`. See docs/concepts/quotas.md."""
 
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.handles.budget_names import check_budget_names
@@ -24,9 +25,6 @@ from raftalloc.values.numbers import check_integer
 from raftalloc.values.quantities import Amount
 from raftalloc.values.text import to_text
 from raftalloc.values.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _log = logging.getLogger(__name__)
 

@@ -18,12 +18,12 @@ from raftalloc.client.model.rate_limits import (
     pattern_warnings,
 )
 from raftalloc.client.model.requests import Priority
+from raftalloc.client.throttle.limiter import RateLimiter
 from raftalloc.client.throttle.registry import Identity
 from raftalloc.errors import RaftallocError
 from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
-    from raftalloc.client.throttle.limiter import RateLimiter
     from raftalloc.client.throttle.registry import LimiterRegistry
 
 _log = logging.getLogger(__name__)

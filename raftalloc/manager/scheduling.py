@@ -2,7 +2,8 @@
 
 import logging
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from raftalloc.api.v1 import (
     admin_pb2,
@@ -35,9 +36,6 @@ from raftalloc.values.times import (
     Timestamp,
     to_epoch_ms,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 _log = logging.getLogger(__name__)
 

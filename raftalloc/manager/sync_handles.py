@@ -1,35 +1,32 @@
 """Blocking wrappers around allocation and reservation handles."""
 
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from collections.abc import Coroutine, Mapping
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftalloc.client.handles.allocation import already_released
+from raftalloc.client.handles.tracking import Move
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
+from raftalloc.errors import RaftallocError
+from raftalloc.values.quantities import Amount
+from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime, timedelta
     from types import TracebackType
     from typing import Self
 
     from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
-    from raftalloc.client.handles.tracking import Move
     from raftalloc.client.model.reservations import Occurrence
     from raftalloc.client.model.results import Refusal
-    from raftalloc.errors import RaftallocError
-    from raftalloc.values.quantities import Amount
-    from raftalloc.values.times import Duration
-
-T = TypeVar("T")
 
 
 class BlockingManager(Protocol):
     """The part of `SyncResourceManager` that its handles use."""
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T: ...
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T: ...
 
 
 class _SyncHandle[Handle: (Allocation, Reservation)]:
@@ -204,7 +201,7 @@ class _ThreadRunner:
     def __init__(self, allocation: Allocation) -> None:
         self._allocation = allocation
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         session = self._allocation._session
         assert session.thread is not None, "a blocking manager uses only its background session"
         if session.is_dropped:

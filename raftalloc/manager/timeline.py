@@ -1,16 +1,13 @@
 """The result of `ResourceManager.get_timeline`."""
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
+from raftalloc.api.v1 import events_pb2
 from raftalloc.values.times import to_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
-
-    from raftalloc.api.v1 import events_pb2
 
 
 @dataclass(frozen=True, slots=True)

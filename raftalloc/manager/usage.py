@@ -1,8 +1,9 @@
 """The utilization, cost and history methods of `ResourceManager`."""
 
 import logging
+from collections.abc import Mapping, Sequence
 from datetime import date
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftalloc.api.v1 import (
     events_pb2,
@@ -26,10 +27,6 @@ from raftalloc.values.times import (
     to_duration_ms,
     to_epoch_ms,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
 
 HISTORY_MAX: Final = 1000
 

@@ -11,7 +11,7 @@ import logging
 from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from google.protobuf.message import Message
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from raftalloc.server.transport.dispatch import Dispatcher
     from raftalloc.server.wiring.replica import RunningReplica
 
-Response = TypeVar("Response", bound=Message)
 
 REPLICA_ID: Final = "local"
 log = get_logger(__name__)
@@ -133,7 +132,7 @@ class LocalTransport:
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,
@@ -151,7 +150,7 @@ class LocalTransport:
             _raise_transport_error(rpc, error)
         return as_type(response_type, response), call.trailing
 
-    async def stream(
+    async def stream[Response: Message](
         self,
         method: str,
         request: Message,
@@ -173,7 +172,7 @@ class LocalTransport:
         except Exception as error:  # noqa: BLE001 - raised again
             _raise_transport_error(rpc, error)
 
-    async def duplex(
+    async def duplex[Response: Message](
         self,
         method: str,
         requests: AsyncIterator[Message],

@@ -7,7 +7,7 @@ import errno
 import os
 import shutil
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.runtime.system import SystemClock
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from raftalloc.security.keyring import Keyring
 
-Result = TypeVar("Result")
 
 GROWTH_RATIO: Final = 1.25
 """The room made beforehand, as a multiple of the size of the previous backup."""
@@ -51,7 +50,7 @@ class BackupPruner:
             # A failed attempt costs time, and fills the disk for its other users.
             self._free_until(int(backups[-1].stat().st_size * GROWTH_RATIO))
 
-    def write_with_room(self, write: Callable[[], Result]) -> Result:
+    def write_with_room[Result](self, write: Callable[[], Result]) -> Result:
         """Call `write`, and again with more room each time that it fills the disk.
 
         `write` must not touch the disk before it has called `make_room`.

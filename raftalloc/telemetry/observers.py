@@ -5,14 +5,13 @@ failed delivery ends the watch streams before the affected entry, so clients res
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, ParamSpec
+from typing import TYPE_CHECKING
 
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-P = ParamSpec("P")
 logger = get_logger(__name__)
 
 
@@ -47,7 +46,7 @@ class ObserverGuard:
             )
         self._escalate(error)
 
-    def wrap(self, observer: str, callback: Callable[P, None]) -> Callable[P, None]:
+    def wrap[**P](self, observer: str, callback: Callable[P, None]) -> Callable[P, None]:
         """Return a callback that passes its errors to `report`."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from tests.conftest import Run
 
-T = TypeVar("T")
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
@@ -60,7 +59,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def run(run: Run, cluster: LocalCluster) -> Run:
     """Close the shared cluster's connections even if a test fails: they are bound to its event loop."""
 
-    async def closing(coroutine: Coroutine[Any, Any, T]) -> T:
+    async def closing[T](coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return await coroutine
         finally:

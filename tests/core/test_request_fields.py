@@ -3,6 +3,7 @@
 See "Adding a field to a request" in docs/internals/adding-a-command.md.
 """
 
+from annotationlib import Format, get_annotations
 from dataclasses import fields, replace
 from functools import cache
 
@@ -147,4 +148,5 @@ def test_handle_shows_the_field(field):
     name = HANDLE_PROPERTIES.get(field.name, field.name)
     assert hasattr(Allocation, name), f"add Allocation.{name} (client/handles/allocation.py)"
     remedy = f"declare SyncAllocation.{name} (manager/sync_handles.py)"
-    assert name in SyncAllocation.__annotations__ or hasattr(SyncAllocation, name), remedy
+    declared = get_annotations(SyncAllocation, format=Format.STRING)
+    assert name in declared or hasattr(SyncAllocation, name), remedy

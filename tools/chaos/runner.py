@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.local_cluster import GroupError
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from tools.chaos.links import Links
     from tools.chaos.plan import Plan
 
-T = TypeVar("T")
 
 CALM_MS: Final = (300, 900)
 """The range of the pause before a fault, so that faults meet different moments."""
@@ -190,7 +189,7 @@ class _Run:
             leader = await self._cluster.wait_leader()
         return leader
 
-    async def _supervised(self, waiting: Coroutine[None, None, T]) -> T:
+    async def _supervised[T](self, waiting: Coroutine[None, None, T]) -> T:
         """Await a coroutine. Raises GroupError if a replica that no fault has hit exits meanwhile."""
         cluster, task = self._cluster, asyncio.ensure_future(waiting)
         try:

@@ -7,7 +7,7 @@ within what the API accepts.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import TypeVar, get_args
+from typing import get_args
 
 from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.decide.reservations import templates
@@ -46,8 +46,6 @@ from raftalloc.server.past_spending import list_incomplete
 from tools.simulation.rng import RandomSource
 from tools.statemachine.swarm import DENSE, MIXED, SPARSE, Swarm
 from tools.support.released_rules import drop_newer_fields, required_rules
-
-T = TypeVar("T")
 
 START_MS = 20_000 * 86_400_000 - 600_000
 """Ten minutes before midnight, when daily budgets renew."""
@@ -238,7 +236,7 @@ class Workload:
 
     # Values
 
-    def pick(self, *values: T) -> T:
+    def pick[T](self, *values: T) -> T:
         return self.rng.choice(values)
 
     def uses(self, option: str, chance: float) -> bool:

@@ -2,17 +2,15 @@
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from hypothesis import strategies as st
-
-T = TypeVar("T")
 
 
 class RandomSource(Protocol):
     """The source of a randomized test's choices."""
 
-    def choice(self, choices: Sequence[T]) -> T:
+    def choice[T](self, choices: Sequence[T]) -> T:
         """Return one of the choices."""
 
 
@@ -22,7 +20,7 @@ class HypothesisRandom:
     def __init__(self, data: Any) -> None:
         self._data = data
 
-    def choice(self, choices: Sequence[T]) -> T:
+    def choice[T](self, choices: Sequence[T]) -> T:
         index: int = self._data.draw(st.integers(0, len(choices) - 1))
         return choices[index]
 
@@ -34,7 +32,7 @@ class SeededRandom:
         self._seed = seed
         self._draws = 0
 
-    def choice(self, choices: Sequence[T]) -> T:
+    def choice[T](self, choices: Sequence[T]) -> T:
         self._draws += 1
         digest = blake2b(b"%d %d" % (self._seed, self._draws), digest_size=8).digest()
         return choices[int.from_bytes(digest, "big") % len(choices)]

@@ -16,14 +16,13 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import pytest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 SUBNET: Final = "10.77.0"
 _CLONE_NEWNET: Final = 0x40000000
@@ -78,7 +77,7 @@ class Namespace:
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.ip("link set lo up")
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call `function` on a temporary thread inside the namespace. Its sockets stay there.
 
         /etc/hosts is still the machine's, so use addresses. gRPC connects on its own threads: use `Host.forward`.

@@ -13,6 +13,7 @@ Throttled nodes, and those in pools that are dedicated to other quotas, are neve
 Planning is in the client so that nothing moves unasked, and a new objective needs no server change.
 """
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Final
@@ -29,8 +30,6 @@ from raftalloc.client.handles.live_allocations import list_live
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
     from raftalloc.client.client import Client
     from raftalloc.client.handles.live_allocations import LiveAllocations
 

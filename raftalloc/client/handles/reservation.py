@@ -1,5 +1,7 @@
 """The `Reservation` handle returned by `ResourceManager`."""
 
+from collections.abc import Mapping
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
@@ -12,9 +14,6 @@ from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
-
     from raftalloc.client.client import Client
     from raftalloc.client.handles.rollback import Rollbacks
     from raftalloc.client.model.results import Refusal

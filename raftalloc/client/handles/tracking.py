@@ -15,6 +15,7 @@ import asyncio
 import logging
 import math
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, assert_never
@@ -38,7 +39,6 @@ from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
-    from datetime import datetime
 
     from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.client import Client

@@ -1,13 +1,10 @@
 """The results of audit queries and exports."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
+from pathlib import Path
 
 from raftalloc.api.audit_record import CSV_COLUMNS, AuditRecord
-
-if TYPE_CHECKING:
-    from datetime import datetime
-    from pathlib import Path
 
 __all__ = ["CSV_COLUMNS", "AuditExport", "AuditLog", "AuditRecord"]
 

@@ -1,17 +1,14 @@
 """The periods of an allocation in the history."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from fractions import Fraction
-from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import events_pb2, types_pb2
 from raftalloc.core.model.quantities import unit_scale
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import HOUR_MS, to_datetime
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,18 +1,13 @@
 """Nodes and pending requests, in whole units."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from raftalloc.api.gpu_cards import GpuCard, list_cards
-from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1 import fleet_pb2, types_pb2
 from raftalloc.client.model.requests import Priority
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from raftalloc.api.v1 import types_pb2
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,11 @@
 """Pools in whole units and seconds, and changes to their definitions."""
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import pools_pb2, types_pb2
+from raftalloc.api.v1 import events_pb2, pools_pb2, types_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.requests import Policy, check_bool, check_int, check_names
@@ -17,10 +19,6 @@ from raftalloc.values.settings import POOL_NODES_MAX, POOL_PREFERENCE_MAX
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from raftalloc.api.v1 import events_pb2
     from raftalloc.values.times import Duration
 
 _TEMPLATE_SETTINGS: Final = (

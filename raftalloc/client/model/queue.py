@@ -1,7 +1,7 @@
 """Queue settings of the Python API and their protobuf conversions."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.errors import InvalidRequest
@@ -21,7 +21,6 @@ from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
     from enum import StrEnum
-    from typing import Self
 
     from raftalloc.values.quantities import Amount
 

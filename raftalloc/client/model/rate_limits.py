@@ -3,7 +3,8 @@
 import numbers
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from datetime import datetime
+from typing import Any, Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.names import check_name
@@ -13,9 +14,6 @@ from raftalloc.client.model.removals import is_none, removed_period
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.rates import COUNT_MAX, PER, Rate, parse_rate
 from raftalloc.values.times import Duration, to_datetime, to_duration_ms
-
-if TYPE_CHECKING:
-    from datetime import datetime
 
 BILL_FIELDS: Final = tuple(
     each.name for each in throttle_pb2.Bill.DESCRIPTOR.fields if each.name != "unmetered_requests"

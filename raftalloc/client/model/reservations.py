@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import reservations_pb2
@@ -14,7 +15,6 @@ from raftalloc.values.times import to_duration_ms, to_epoch_ms
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
     from raftalloc.values.quantities import Amount
     from raftalloc.values.times import Duration, Timestamp

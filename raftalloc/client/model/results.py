@@ -8,23 +8,19 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import TYPE_CHECKING, Self
+from datetime import datetime, timedelta
+from typing import Self
 
+from raftalloc.api.v1 import events_pb2, quotas_pb2, types_pb2, usage_pb2
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
 from raftalloc.client.model.history import HistoryPeriod, priority_of
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
 from raftalloc.core.model.resources.custom_kinds import is_kind
 from raftalloc.core.model.resources.sum_kinds import is_derived_kind
+from raftalloc.errors import Rejected
 from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
 from raftalloc.values.times import to_datetime
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from raftalloc.api.v1 import events_pb2, quotas_pb2, types_pb2, usage_pb2
-    from raftalloc.errors import Rejected
 
 
 @dataclass(frozen=True, slots=True)

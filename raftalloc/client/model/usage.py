@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Context, Decimal
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final
@@ -17,8 +18,6 @@ from raftalloc.values.quantities import Amount
 from raftalloc.values.times import to_datetime, to_epoch_ms
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from raftalloc.values.times import Timestamp
 
 MICRO: Final = 1_000_000

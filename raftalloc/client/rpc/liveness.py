@@ -21,7 +21,7 @@ import math
 from collections import deque
 from collections.abc import AsyncGenerator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.routing import Router
     from raftalloc.client.rpc.transport import Transport
 
-Response = TypeVar("Response", bound=Message)
-T = TypeVar("T")
 
 CHECK_INTERVAL_S: Final = 0.1
 PROBE_AFTER_S: Final = 0.15
@@ -110,7 +108,7 @@ class LivenessProbe:
         inner = self._transports[address] = self._connect(address)
         return _MonitoredTransport(self, address, inner)
 
-    async def monitor(
+    async def monitor[T](
         self,
         address: str,
         start: Callable[[], Awaitable[T]],
@@ -323,7 +321,7 @@ class _MonitoredTransport:
         self._address = address
         self.inner = inner
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,
@@ -343,7 +341,7 @@ class _MonitoredTransport:
             grace_s=max(int(options.get(REPLY_WAIT, 0)) - UNNOTICED_WAIT_MS, 0) / 1000,
         )
 
-    def stream(
+    def stream[Response: Message](
         self,
         method: str,
         request: Message,
@@ -361,7 +359,9 @@ class _MonitoredTransport:
         await self._probe.disconnect(self._address)
         await self.inner.close()
 
-    async def _monitor(self, responses: AsyncIterator[Response]) -> AsyncIterator[Response]:
+    async def _monitor[Response: Message](
+        self, responses: AsyncIterator[Response]
+    ) -> AsyncIterator[Response]:
         try:
             while True:
                 yield await self._probe.monitor(self._address, responses.__anext__, is_stream=True)

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.client.rpc.routing import Router
-    from raftalloc.client.rpc.transport import Response
     from raftalloc.errors import RaftallocError
 
 LONG_POLL_BACKOFF_S: Final = 0.75
@@ -40,7 +39,7 @@ class LongPolls:
         self._open: dict[str, set[asyncio.Timeout]] = {}
         """The scopes of the open calls, by address."""
 
-    async def poll(
+    async def poll[Response: Message](
         self,
         method: str,
         request: Message,
@@ -75,7 +74,7 @@ class LongPolls:
             await long_poll_backoff(failures)
             failures += 1
 
-    async def poll_once(
+    async def poll_once[Response: Message](
         self,
         method: str,
         request: Message,

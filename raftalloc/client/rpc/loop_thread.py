@@ -9,7 +9,7 @@ import concurrent.futures
 import contextlib
 import os
 import threading
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
 from raftalloc.errors import InvalidRequest
@@ -17,7 +17,6 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-T = TypeVar("T")
 
 STOP_TIMEOUT_S: Final = 10.0
 
@@ -42,7 +41,7 @@ class LoopThread:
     def is_current(self) -> bool:
         return threading.current_thread() is self._thread
 
-    async def call(
+    async def call[T](
         self,
         coroutine: Coroutine[Any, Any, T],
         undo: Callable[[T], Coroutine[Any, Any, None]] | None = None,
@@ -58,7 +57,7 @@ class LoopThread:
                 await asyncio.wrap_future(self._submit(job.abort(undo)).result)
             raise
 
-    def block_on(
+    def block_on[T](
         self,
         coroutine: Coroutine[Any, Any, T],
         undo: Callable[[T], Coroutine[Any, Any, None]] | None = None,
@@ -91,7 +90,7 @@ class LoopThread:
             self._thread.join(STOP_TIMEOUT_S)
         FORK_GUARD.expect_exit(self._thread.native_id)
 
-    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> _Job[T]:
+    def _submit[T](self, coroutine: Coroutine[Any, Any, T]) -> _Job[T]:
         if not self.is_inherited:
             with self._lock:
                 if not self._is_stopped:

@@ -18,7 +18,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import Message
 
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.receipts import Receipt
     from raftalloc.client.rpc.routing import Router
 
-Response = TypeVar("Response", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
@@ -112,7 +111,7 @@ class Caller:
         """The router that selects replicas."""
         return self._router
 
-    async def read(
+    async def read[Response: Message](
         self,
         method: str,
         request: Message,
@@ -134,7 +133,7 @@ class Caller:
         metadata = ((READ, "any"),) if stale else ()
         return await self.send_with_retries(state, request, response_type, metadata, stale=stale)
 
-    async def write(
+    async def write[Response: Message](
         self,
         method: str,
         request: Message,
@@ -174,7 +173,7 @@ class Caller:
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
                     await asyncio.gather(*closings, return_exceptions=True)
 
-    async def call_replica(
+    async def call_replica[Response: Message](
         self,
         address: str,
         method: str,
@@ -224,7 +223,7 @@ class Caller:
             self._router.record_response(target, trailing)
             return response
 
-    async def _send_to(
+    async def _send_to[Response: Message](
         self,
         address: str,
         method: str,
@@ -296,7 +295,7 @@ class Caller:
         elif not isinstance(error, Reconnected):
             self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
 
-    async def send_with_retries(
+    async def send_with_retries[Response: Message](
         self,
         state: CallState,
         request: Message,

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.transport import Response
 
 _OPEN_SESSION: Final = "/raftalloc.api.v1.Allocator/OpenSession"
 
@@ -53,7 +52,7 @@ class SessionWrites:
         self.pool = SessionPool(self._open_session, loop_time)
         self._open_session_state: CallState | None = None
 
-    async def send(
+    async def send[Response: Message](
         self,
         state: CallState,
         request: Message,

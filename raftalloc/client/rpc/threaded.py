@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.client.rpc.loop_thread import LoopThread
-    from raftalloc.client.rpc.transport import Response, Transport
+    from raftalloc.client.rpc.transport import Transport
 
 
 class ThreadedTransport:
@@ -21,7 +21,7 @@ class ThreadedTransport:
         self._inner = inner
         self._thread = thread
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,
@@ -34,7 +34,7 @@ class ThreadedTransport:
             self._inner.unary(method, request, response_type, timeout=timeout, metadata=metadata)
         )
 
-    def stream(
+    def stream[Response: Message](
         self,
         method: str,
         request: Message,
@@ -50,7 +50,9 @@ class ThreadedTransport:
     async def close(self) -> None:
         """Do nothing: the inner transport is shared."""
 
-    async def _relay(self, responses: AsyncIterator[Response]) -> AsyncGenerator[Response]:
+    async def _relay[Response: Message](
+        self, responses: AsyncIterator[Response]
+    ) -> AsyncGenerator[Response]:
         """Read `responses` in a single task on the thread, at most one ahead of the caller."""
         loop = asyncio.get_running_loop()
         received: asyncio.Queue[Response | None] = asyncio.Queue()

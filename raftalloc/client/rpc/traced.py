@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.transport import Response, Transport
+    from raftalloc.client.rpc.transport import Transport
     from raftalloc.tracing.spans import Tracer
 
 
@@ -29,7 +29,7 @@ class _TracedTransport:
         self.stream = inner.stream
         self.close = inner.close
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,

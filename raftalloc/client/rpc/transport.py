@@ -11,7 +11,7 @@ import logging
 from contextlib import nullcontext, suppress
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
 
-Response = TypeVar("Response", bound=Message)
 
 RECEIVE_BYTES_MAX: Final = 64 << 20
 """The response to a batch of 10,000 can exceed the 4 MiB limit on requests."""
@@ -81,7 +80,7 @@ class Transport(Protocol):
     seconds.
     """
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,
@@ -92,7 +91,7 @@ class Transport(Protocol):
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata. Keys ending in `-bin` hold bytes."""
 
-    def stream(
+    def stream[Response: Message](
         self,
         method: str,
         request: Message,
@@ -149,7 +148,7 @@ class GrpcTransport:
         """The channel of the latest call."""
         self._closed = False
 
-    async def unary(
+    async def unary[Response: Message](
         self,
         method: str,
         request: Message,
@@ -324,7 +323,7 @@ class GrpcTransport:
         if channel.is_abandoned and task is not None and not task.cancelling():
             raise Reconnected(f"{self.address}: the connection is not responding") from None
 
-    async def stream(
+    async def stream[Response: Message](
         self,
         method: str,
         request: Message,
@@ -349,7 +348,7 @@ class GrpcTransport:
         finally:
             call.cancel()
 
-    async def _read(
+    async def _read[Response: Message](
         self,
         channel: Channel,
         method: str,

@@ -1,6 +1,7 @@
 """Client stub for the Allocator service."""
 
 import math
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -10,17 +11,15 @@ from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.reads import ReadBatcher
 from raftalloc.client.rpc.idempotency import empty_idempotencies
 from raftalloc.client.rpc.receipts import Receipt
+from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.status import UNHURRIED_DELAY_S
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
 from raftalloc.client.stubs.own_releases import OwnReleases
+from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Sequence
-
     from raftalloc.client.batching.writes import WriteBatcher
-    from raftalloc.client.rpc.retry import Caller
-    from raftalloc.errors import RaftallocError
 
 LONE_RELEASES_MAX: Final = 4
 """While requests bypass the batches, so few releases cost less alone than as columns."""

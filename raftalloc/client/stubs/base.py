@@ -1,13 +1,8 @@
 """Base class of the service stubs."""
 
-from typing import TYPE_CHECKING, TypeVar
-
 from google.protobuf.message import Message
 
-if TYPE_CHECKING:
-    from raftalloc.client.rpc.retry import Caller
-
-Response = TypeVar("Response", bound=Message)
+from raftalloc.client.rpc.retry import Caller
 
 PAGE_SIZE = 1000
 HISTORICAL_TIMEOUT_S = 60.0
@@ -43,7 +38,7 @@ class Service:
         """Return the full method path, such as `/raftalloc.api.v1.Allocator/Allocate`."""
         return f"/raftalloc.api.v1.{self.path}/{name}"
 
-    async def _read_long(
+    async def _read_long[Response: Message](
         self,
         name: str,
         request: Message,
@@ -65,7 +60,7 @@ class Service:
             address=endpoint,
         )
 
-    async def _read(
+    async def _read[Response: Message](
         self,
         name: str,
         request: Message,

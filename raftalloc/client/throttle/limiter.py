@@ -6,9 +6,10 @@ import functools
 import math
 import threading
 import time
-from collections.abc import Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from raftalloc.api.v1.throttle_pb2 import CallPricing
 from raftalloc.client.model.names import check_name
 from raftalloc.client.rpc import wait_log
 from raftalloc.client.throttle import long_waits
@@ -23,9 +24,6 @@ from raftalloc.errors import InvalidRequest, RateLimited
 from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.client.throttle.known_lists import KnownLists
     from raftalloc.client.throttle.meter import Meter
 

@@ -11,12 +11,12 @@ from raftalloc.client.throttle.cost import Cost, check_cost, excess, maximum
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.feedback import LIMIT, PAUSE_S_MAX, SUCCESS, CallOutcome, ErrorScope
 from raftalloc.client.throttle.usage import TokenUsage
+from raftalloc.client.throttle.waiters import Source
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from typing import Self
 
-    from raftalloc.client.throttle.waiters import Source
 
 _REFUSED: Final = (CallOutcome.RATE_LIMITED, CallOutcome.BILLING_ERROR)
 

@@ -1,7 +1,7 @@
 """The pydantic schema of the set-up sections. It checks shapes; the API's parsers check values."""
 
 from datetime import date
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import (
     BeforeValidator,
@@ -23,8 +23,6 @@ from raftalloc.config.schema.types import (
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_bool
 from raftalloc.values.rates import COUNT_MAX, parse_count
-
-Item = TypeVar("Item")
 
 
 def _to_text(value: object) -> str:
@@ -63,7 +61,6 @@ Counts = Annotated[
     list[Count], BeforeValidator(_to_list, json_schema_input_type=Count | list[Count])
 ]
 Policy = Annotated[Any, BeforeValidator(_to_policy)]
-ByName = Annotated[dict[str, Item], NULL_IS_EMPTY]
 
 
 class Provider(Table):
@@ -108,7 +105,7 @@ class RateLimit(Table):
     tokens: Texts = Field(default=[])
     input_tokens: Texts = Field(default=[])
     output_tokens: Texts = Field(default=[])
-    burst: ByName[Counts] = Field(
+    burst: Annotated[dict[str, Counts], NULL_IS_EMPTY] = Field(
         default={}, description="Bucket sizes, from the shortest period on."
     )
     concurrency: Count = 0
@@ -143,8 +140,8 @@ class ProviderRateLimit(SharedRateLimit):
 
     breaker: Policy = True
     adaptive: Policy = True
-    quotas: ByName[QuotaRateLimit] = Field(default={})
-    agents: ByName[RateLimit] = Field(default={})
+    quotas: Annotated[dict[str, QuotaRateLimit], NULL_IS_EMPTY] = Field(default={})
+    agents: Annotated[dict[str, RateLimit], NULL_IS_EMPTY] = Field(default={})
 
 
 class Reservation(Table):
@@ -239,24 +236,28 @@ class Prices(Table):
 class CustomRoles(Table):
     """The part of `roles` that is replicated."""
 
-    custom: ByName[Texts] = Field(default={}, description="The permissions of each custom role.")
+    custom: Annotated[dict[str, Texts], NULL_IS_EMPTY] = Field(
+        default={}, description="The permissions of each custom role."
+    )
 
 
 class Setup(Table):
     """The top-level keys that hold only replicated settings."""
 
-    nodes: ByName[Node] = Field(default={})
-    providers: ByName[Provider] = Field(default={})
-    pools: ByName[Pool] = Field(default={})
+    nodes: Annotated[dict[str, Node], NULL_IS_EMPTY] = Field(default={})
+    providers: Annotated[dict[str, Provider], NULL_IS_EMPTY] = Field(default={})
+    pools: Annotated[dict[str, Pool], NULL_IS_EMPTY] = Field(default={})
     quotas: NamedSettings = Field(default={})
-    rate_limits: ByName[ProviderRateLimit] = Field(default={})
-    reservations: ByName[Reservation] = Field(default={})
+    rate_limits: Annotated[dict[str, ProviderRateLimit], NULL_IS_EMPTY] = Field(default={})
+    reservations: Annotated[dict[str, Reservation], NULL_IS_EMPTY] = Field(default={})
     prices: Prices = Field(default_factory=Prices)
-    bindings: ByName[Bindings] = Field(default={}, description="The roles of each principal.")
+    bindings: Annotated[dict[str, Bindings], NULL_IS_EMPTY] = Field(
+        default={}, description="The roles of each principal."
+    )
     default_role: Text = Field(
         "", description="The role of certificates without a binding, or `none`."
     )
-    principal_limits: ByName[PrincipalLimits] = Field(default={})
+    principal_limits: Annotated[dict[str, PrincipalLimits], NULL_IS_EMPTY] = Field(default={})
     former_principals: Texts = Field(
         default=[], description="Principals without a binding that do not get the default role."
     )

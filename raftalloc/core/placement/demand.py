@@ -21,7 +21,8 @@ from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.quota.request_costs import Candidates, Role
-from raftalloc.core.state.fleet.fit import Cards, Fit
+from raftalloc.core.state.fleet.fit import Fit
+from raftalloc.core.state.fleet.inventory import Cards
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)

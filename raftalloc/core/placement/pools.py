@@ -28,8 +28,7 @@ from raftalloc.core.model.resources.card_memory import read_gigabytes, suits, to
 from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.providers import chosen_providers
-from raftalloc.core.state.fleet.fit import Cards
-from raftalloc.core.state.fleet.inventory import Fleet
+from raftalloc.core.state.fleet.inventory import Cards, Fleet
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
 

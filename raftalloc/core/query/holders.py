@@ -30,7 +30,7 @@ from raftalloc.core.scheduler.feasibility import (
     end_time_ms,
     required_members,
 )
-from raftalloc.core.state.fleet.fit import Cards
+from raftalloc.core.state.fleet.inventory import Cards
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.root import State
 

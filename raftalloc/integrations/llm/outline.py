@@ -6,7 +6,7 @@ A streaming JSON library would not do: it buffers each whole string, and an imag
 import json
 import re
 from collections.abc import Generator, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftalloc.integrations.llm.payload import JsonObject, as_object
 
@@ -17,8 +17,7 @@ KEPT_BYTES_MAX: Final = 512 << 10
 Shape = Mapping[str, "Shape | None"]
 """The members to keep of an object, or of each object in an array. None keeps a whole value."""
 
-T = TypeVar("T")
-_Parser = Generator[None, None, T]  # It yields when it needs more data.
+type _Parser[T] = Generator[None, None, T]  # It yields when it needs more data.
 
 _ENTRY_BYTES: Final = 8
 _TOKEN: Final = re.compile(rb"[^\s,:]")

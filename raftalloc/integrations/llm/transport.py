@@ -9,7 +9,7 @@ import contextlib
 import functools
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, overload
 
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.limiter import caller_key, principal_key
@@ -61,9 +61,6 @@ class _Closeable(Protocol):
 
 class _AsyncCloseable(Protocol):
     async def aclose(self) -> None: ...
-
-
-Limiter = TypeVar("Limiter", RateLimiter, SyncRateLimiter)
 
 
 @overload
@@ -253,7 +250,9 @@ class _MeteredTransport:
         url = request.url
         return self.meter.plan(request.method, url.path, content, url.host, _user_agent(request))
 
-    def _limiter(self, model: str, kind: type[Limiter]) -> Limiter:
+    def _limiter[Limiter: (RateLimiter, SyncRateLimiter)](
+        self, model: str, kind: type[Limiter]
+    ) -> Limiter:
         remedy = f"return one from {_LIMITER_SOURCES[kind]}"
         try:
             limiter = self.choose_limiter(model)
@@ -265,7 +264,9 @@ class _MeteredTransport:
             raise InvalidRequest("limiter", problem, remedy)
         return limiter
 
-    def _limiter_for_read(self, request: httpx2.Request, kind: type[Limiter]) -> Limiter | None:
+    def _limiter_for_read[Limiter: (RateLimiter, SyncRateLimiter)](
+        self, request: httpx2.Request, kind: type[Limiter]
+    ) -> Limiter | None:
         is_llm = is_llm_api(request.url.host, _user_agent(request))
         if needs_no_permit(request.method, request.url.path, is_llm_api=is_llm):
             return None

@@ -1,13 +1,9 @@
 """Let a function that `requires` decorates read its own allocation."""
 
-from typing import TYPE_CHECKING
-
+from raftalloc.client.handles.allocation import Allocation
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.requires.holds import CURRENT_CALL
 from raftalloc.manager.sync_handles import SyncAllocation, to_blocking
-
-if TYPE_CHECKING:
-    from raftalloc.client.handles.allocation import Allocation
 
 
 def current_allocation() -> Allocation | SyncAllocation:

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import Final, TypeVar
+from typing import Final
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
@@ -15,8 +15,6 @@ from raftalloc.values.numbers import is_ambiguous, parse_number, split_unit, to_
 from raftalloc.values.quantities import parse_amount
 from raftalloc.values.text import quote, show
 from raftalloc.values.times import exact_ms, is_relative_time, to_epoch_ms
-
-Parsed = TypeVar("Parsed")
 
 ODD_ROWS_MAX: Final = 10
 """Invalid rows that are named, and that a file may have even if they exceed a tenth of it."""
@@ -70,7 +68,7 @@ class Table:
         share = f" ({count} of {count + self.valid_count} rows are invalid)" if count > 1 else ""
         return InvalidRequest(first.field, first.problem + share, first.remedy)
 
-    def parse_valid(
+    def parse_valid[Parsed](
         self, rows: Iterable[Row], parse: Callable[[Row], Parsed | None]
     ) -> Iterator[Parsed]:
         """Convert the rows lazily, skipping the invalid ones. Call `report` afterwards."""

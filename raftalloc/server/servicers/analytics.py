@@ -4,7 +4,7 @@ The servicer validates a request and adds the little that the analysis needs fro
 analysis itself runs in the rollup worker (`worker/analysis_tasks.py`), confined to the caller's scope.
 """
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
-
-Response = TypeVar("Response", bound=Message)
 
 
 class AnalyticsServicer:
@@ -166,7 +164,7 @@ class AnalyticsServicer:
         response.index = outcome.index
         return response
 
-    async def _analyze(
+    async def _analyze[Response: Message](
         self, name: str, request: Any, response_type: type[Response], call: Call, *inputs: object
     ) -> Response:
         view = _select_view(self._engine.state, call.scope, request.quota)

@@ -1,7 +1,7 @@
 """Serve calls that set `at_index` or `at_time_ms` from a query worker, on any replica."""
 
 from dataclasses import astuple
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 from google.protobuf.message import Message
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.reads.past_states import PastStates
-
-Response = TypeVar("Response", bound=Message)
 
 
 def parse_read_point(request: Any) -> LogPosition:
@@ -92,7 +90,7 @@ class HistoricalReads:
         response, missing = msgpack.unpackb(await self._call_worker(at, "simulate", *arguments))
         return response, missing
 
-    async def read(
+    async def read[Response: Message](
         self,
         at: LogPosition,
         path: str,

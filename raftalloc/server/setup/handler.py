@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raftalloc.client.client import Client
 from raftalloc.config import Config
@@ -13,8 +13,6 @@ from raftalloc.core.model.cluster.access import LOCAL
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.rules import RULES, RULES_13, Rules
 from raftalloc.errors import ConfigError
-
-Request = TypeVar("Request")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +38,7 @@ class Entry[Request]:
         return self.source.error(setting, problem, remedy)
 
 
-Entries = dict[str, Entry[Request]]
+type Entries[Request] = dict[str, Entry[Request]]
 
 
 class Step(NamedTuple):
@@ -137,7 +135,7 @@ class Handler[Request](ABC):
         """Yield the writes for the objects that differ. At least one does."""
 
 
-class PerObjectHandler(Handler[Request]):
+class PerObjectHandler[Request](Handler[Request]):
     """A section whose objects are written one at a time."""
 
     @abstractmethod

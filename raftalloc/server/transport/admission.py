@@ -12,7 +12,7 @@ admits a further call whenever it fires on time, which shows that the loop had l
 import asyncio
 from collections import OrderedDict
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.ranks import ESSENTIAL
 from raftalloc.errors import Overloaded
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.command_cost import CommandCost
     from raftalloc.service.steps import Waker
 
-Result = TypeVar("Result")
 
 WINDOW_SECONDS: Final = 0.05
 ACTIVE_MIN: Final = 32
@@ -118,7 +117,7 @@ class Admission:
         while self._load < window and self._admit_next():
             pass
 
-    async def run(
+    async def run[Result](
         self,
         rank: int,
         principal: str,

@@ -12,7 +12,7 @@ calls, and knows nothing of messages, the state or Raft.
 import asyncio
 from collections import deque
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL
 from raftalloc.core import work
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
     OnDone = Callable[[Any, BaseException | None], None]
 
-Result = TypeVar("Result")
 
 BATCH_WRITES_MAX: Final = 1_024
 HURRIED_BATCH_MAX: Final = 16
@@ -74,7 +73,7 @@ class Intake:
         ticket.advance()
         return ticket
 
-    def in_turn(self, steps: Steps[Result], call: Call, rank: int | None) -> Steps[Result]:
+    def in_turn[Result](self, steps: Steps[Result], call: Call, rank: int | None) -> Steps[Result]:
         """Run `steps` in the loop, within the call's deadline. A `rank` other than CRITICAL waits for admission."""
         ticket = call.waker
         assert isinstance(ticket, Ticket), "the call was not started by the intake loop"
@@ -128,7 +127,7 @@ class Intake:
             raise self._admission.shed(ticket, rank, wait_seconds) from None
         ticket.extra_seconds = seconds - wait_seconds
 
-    async def run(
+    async def run[Result](
         self,
         steps: Steps[Result],
         call: Call,

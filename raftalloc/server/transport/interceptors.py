@@ -7,7 +7,7 @@ replica, because servicers never modify state. An exception in `apply` does stop
 
 import asyncio
 from contextlib import aclosing, contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.telemetry.metrics import Metrics
 
-Response = TypeVar("Response")
 
 CALL_SHARES: Final = {LOW: 0.5, MEDIUM: 1.0, HIGH: 1.25, CRITICAL: 1.5, ESSENTIAL: 2.0}
 """The load at which each rank is shed, as a multiple of the limit on open calls or on their bytes."""
@@ -64,7 +63,7 @@ class CallInterceptor:
         self._count = 0
         self._prefix = rng.token(4).hex()
 
-    async def unary(
+    async def unary[Response](
         self,
         rpc: Rpc,
         call: Call,
@@ -108,7 +107,7 @@ class CallInterceptor:
             self._add_load(call, -int(is_load), -bulk_bytes)
             self._finish(rpc, call, code)
 
-    async def stream(
+    async def stream[Response](
         self, rpc: Rpc, call: Call, work: AsyncGenerator[Response]
     ) -> AsyncGenerator[Response]:
         """Yield the responses of `work`, without a deadline."""

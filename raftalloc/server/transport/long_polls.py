@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import NoLeader, Overloaded, Unavailable
 from raftalloc.server.transport.turnstile import PER_ITERATION
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     End = Callable[[Unavailable], None]
 
-Result = TypeVar("Result")
 RETRY_AFTER_SECONDS: Final = 1.0
 
 
@@ -72,7 +71,7 @@ class LongPolls:
             self._held_replies.discard(end)
             self._ending.pop(end, None)
 
-    async def forward(self, start: Callable[[], Awaitable[Result]]) -> Result:
+    async def forward[Result](self, start: Callable[[], Awaitable[Result]]) -> Result:
         """Await a long poll that the leader serves. Raises Overloaded or Unavailable."""
         scope = asyncio.timeout(None)
         try:

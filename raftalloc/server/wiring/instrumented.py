@@ -1,6 +1,6 @@
 """Wrappers that record latency metrics for Raft, the log disk and the event store."""
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft.syncobj import Replica
@@ -12,8 +12,6 @@ if TYPE_CHECKING:
 
     from raftalloc.runtime.ports import CheckableStore, Clock, LogDisk
     from raftalloc.telemetry.metrics import Metrics
-
-Result = TypeVar("Result")
 
 
 class InstrumentedReplica(Replica):
@@ -133,7 +131,7 @@ class InstrumentedStore:
         await self.scrubber.close()
         await self._inner.close()
 
-    async def _watch(self, read: Awaitable[Result]) -> Result:
+    async def _watch[Result](self, read: Awaitable[Result]) -> Result:
         try:
             return await read
         except DataDirectoryError as error:

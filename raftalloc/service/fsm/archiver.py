@@ -11,7 +11,7 @@ A revocation is archived at once, so that a restore can repeat it.
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.audit.archive import SET_ASIDE_PREFIX, UNKNOWN_KEY, Blocks, Segment, owner_name
 from raftalloc.audit.chain import ChainHead
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.retention import Retention
 
-Result = TypeVar("Result")
-Arguments = TypeVarTuple("Arguments")
 
 SEGMENT_BYTES: Final = 4 << 20
 """A file ends with the page of blocks that reaches this size."""
@@ -155,7 +153,7 @@ class Archiver:
         self._on_pass(self._archived_index, bool(self.problem))
         return not self.problem
 
-    async def _run_io(
+    async def _run_io[*Arguments, Result](
         self, function: Callable[[*Arguments], Result], *arguments: *Arguments
     ) -> Result:
         """Run a file operation in a thread, and report a stall for as long as it is overdue."""

@@ -16,15 +16,13 @@ import types
 from collections import deque
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.work import PAUSED, Runner
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
 
-Result = TypeVar("Result")
-Arguments = TypeVarTuple("Arguments")
 
 WORK_BUDGET: Final = 10_000
 """Work per event loop iteration, in the estimated microseconds of `core.work`."""
@@ -49,7 +47,7 @@ class Gate:
         """Whether a step is unfinished and the calling code is not part of it."""
         return self._is_closed and not self._runner.is_running
 
-    def call(
+    def call[*Arguments, Result](
         self, function: Callable[[*Arguments], Result], *arguments: *Arguments
     ) -> Result | asyncio.Future[Result]:
         """Call a function as one step. Return its result, or a future if it has to wait or pause."""
@@ -76,7 +74,7 @@ class Gate:
         elif not future.cancelled():
             future.set_result(result)
 
-    async def run(
+    async def run[*Arguments, Result](
         self, function: Callable[[*Arguments], Awaitable[Result]], *arguments: *Arguments
     ) -> Result:
         """Await an async function, running the code between any two of its awaits as one step.
@@ -88,7 +86,7 @@ class Gate:
         result: Result = await self._drive(function(*arguments).__await__())
         return result
 
-    def spawn(
+    def spawn[*Arguments, Result](
         self,
         function: Callable[[*Arguments], Awaitable[Result]],
         *arguments: *Arguments,

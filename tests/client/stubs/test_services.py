@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from unittest.mock import AsyncMock
 
 import pytest
@@ -45,7 +46,8 @@ def transport():
     ids=lambda each: each.full_name,
 )
 def test_stub_declares_the_types_of_its_rpc(method, transport):
-    signature = inspect.signature(find_stub(Client(transport=transport), method))
+    stub = find_stub(Client(transport=transport), method)
+    signature = inspect.signature(stub, annotation_format=Format.STRING)
     request, response = annotation(method.input_type), annotation(method.output_type)
     assert signature.parameters["request"].annotation in (request, f"{request} | None")
     if method.server_streaming:

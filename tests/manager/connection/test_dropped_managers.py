@@ -5,6 +5,7 @@ import gc
 import inspect
 import threading
 import weakref
+from annotationlib import Format, get_annotations
 from contextlib import ExitStack, aclosing
 from types import SimpleNamespace
 
@@ -214,7 +215,7 @@ def stream_methods():
         if isinstance(service, Service)
         for name, method in inspect.getmembers(type(service), inspect.isfunction)
         if not inspect.isasyncgenfunction(method)
-        and method.__annotations__.get("return", "").startswith("Async")
+        and get_annotations(method, format=Format.STRING).get("return", "").startswith("Async")
     ]
 
 

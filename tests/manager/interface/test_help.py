@@ -1,6 +1,7 @@
 """`help` shows a newcomer an example, the main methods and the arguments of `acquire`."""
 
 import inspect
+import pydoc
 import re
 import textwrap
 from unittest.mock import create_autospec
@@ -8,8 +9,10 @@ from unittest.mock import create_autospec
 import pytest
 
 import raftalloc
-from raftalloc import ResourceManager, SyncResourceManager
+from raftalloc import Client, ResourceManager, SyncResourceManager
+from raftalloc.client.stubs.base import Service
 from raftalloc.core.model.quantities import BASE_KINDS
+from raftalloc.integrations import llm
 from raftalloc.manager.acquire_options import AcquireOptions, build_message
 
 each_manager = pytest.mark.parametrize("cls", [ResourceManager, SyncResourceManager])
@@ -18,6 +21,28 @@ each_manager = pytest.mark.parametrize("cls", [ResourceManager, SyncResourceMana
 def keyword_defaults(method):
     parameters = inspect.signature(method).parameters.values()
     return {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}
+
+
+def list_public_objects():
+    exported = [getattr(module, name) for module in (raftalloc, llm) for name in module.__all__]
+    stubs = (each for each in vars(Client(["127.0.0.1:1"])).values() if isinstance(each, Service))
+    candidates = [*exported, *map(type, stubs)]
+    return [each for each in candidates if inspect.isclass(each) or inspect.isfunction(each)]
+
+
+@pytest.mark.parametrize("public", list_public_objects(), ids=lambda each: each.__name__)
+def test_help_and_signature_work_on_every_public_method(public):
+    """`inspect.signature` raises NameError for an unquoted type that is imported only for checking."""
+    assert public.__name__ in pydoc.render_doc(public)
+    members = inspect.getmembers(public, lambda each: hasattr(each, "__code__"))
+    for name, method in [("", public)] if inspect.isfunction(public) else members:
+        is_constructor = name == "__init__" and public in (
+            ResourceManager,
+            SyncResourceManager,
+            Client,
+        )
+        if is_constructor or not name.startswith("_"):
+            assert isinstance(inspect.signature(method), inspect.Signature)
 
 
 def test_package_example_gets_a_grant_without_a_cluster(tmp_path, monkeypatch, capsys):

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import signal
 import threading
+from annotationlib import Format, get_annotations
 from typing import TYPE_CHECKING
 
 import pytest
@@ -121,7 +122,8 @@ def test_forwarded_properties_are_declared_with_the_same_type(async_class, sync_
     for name, member in public_members(
         async_class, lambda each: isinstance(each, property)
     ).items():
-        assert sync_class.__annotations__[name] == member.fget.__annotations__["return"], name
+        declared = get_annotations(sync_class, format=Format.STRING)[name]
+        assert declared == get_annotations(member.fget, format=Format.STRING)["return"], name
 
 
 @pytest.fixture

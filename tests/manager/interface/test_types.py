@@ -1,5 +1,6 @@
 """The declared types cover what the managers accept. `typed_calls.py` has mypy check them."""
 
+from annotationlib import Format, get_annotations
 from dataclasses import fields
 
 import pytest
@@ -19,4 +20,5 @@ def test_every_kind_and_request_field_is_a_typed_keyword():
 )
 def test_blocking_handle_declares_every_property(handle, blocking):
     names = {name for name, each in vars(handle).items() if isinstance(each, property)}
-    assert {name for name in names if not name.startswith("_")} <= blocking.__annotations__.keys()
+    declared = get_annotations(blocking, format=Format.STRING)
+    assert {name for name in names if not name.startswith("_")} <= declared.keys()

@@ -107,7 +107,7 @@ def test_every_event_type_has_a_subject():
     for event_type in get_args(events.Event):
         example = object.__new__(event_type)
         for field in dataclasses.fields(event_type):
-            object.__setattr__(example, field.name, 3 if field.type == "int" else "x")
+            object.__setattr__(example, field.name, 3 if field.type is int else "x")
         found = event_attributes(example)
         assert found.type == event_type.__name__
         has_subject = {"allocation_id", "request_id", "reservation_id", "session"} & {

@@ -15,7 +15,7 @@ from raftalloc.core.model.resources.card_memory import CARD_MIB_MAX
 from raftalloc.core.model.resources.sum_kinds import amount_against
 from raftalloc.core.model.scheduling.blockers import refused_blocker
 from raftalloc.core.model.scheduling.placement_spec import Toleration
-from raftalloc.core.state.fleet.fit import Cards
+from raftalloc.core.state.fleet.inventory import Cards
 
 _EXACT_COMMANDS: Final = 32
 """Beyond this many in one entry, equal rejections are taken to be of equal requests."""

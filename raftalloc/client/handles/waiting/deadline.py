@@ -6,7 +6,7 @@ the client's whole timeout: a short `wait` must not fail where a request without
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from raftalloc.api.v1.types_pb2 import PRIORITY_CRITICAL
 from raftalloc.client.rpc.jitter import jitter
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest
     from raftalloc.client.client import Client
 
-T = TypeVar("T")
 
 PAUSE_S_MAX: Final = 1.0
 CONGESTED_PAUSE_S_MAX: Final = 30.0
@@ -56,7 +55,7 @@ class WaitDeadline:
     def remaining_s(self) -> float:
         return max(self._ends_at - self._now(), 0.0)
 
-    async def read(self, call: Callable[[], Awaitable[T]], pause_s_max: float = math.inf) -> T:
+    async def read[T](self, call: Callable[[], Awaitable[T]], pause_s_max: float = math.inf) -> T:
         """Repeat a call that is safe to repeat and to cancel."""
 
         async def attempt(seconds: float | None) -> T:
@@ -70,7 +69,7 @@ class WaitDeadline:
 
         return await self.retry(attempt, pause_s_max)
 
-    async def retry(
+    async def retry[T](
         self, attempt: Callable[[float | None], Awaitable[T]], pause_s_max: float = math.inf
     ) -> T:
         """Repeat `attempt`, which takes its timeout: None in the first round, for the client's own."""

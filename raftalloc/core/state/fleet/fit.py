@@ -10,13 +10,10 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column, Mask
     from raftalloc.core.model.commands import Constraint
     from raftalloc.core.model.scheduling.placement_spec import Toleration
-    from raftalloc.core.state.fleet.inventory import Fleet
+    from raftalloc.core.state.fleet.inventory import Cards, Fleet
 
 UNLIMITED_MEMBERS: Final = 1 << 40
 """A node's member count before any resource has limited it."""
-
-type Cards = tuple[tuple[str, ...], tuple[int, ...], tuple[Constraint, ...]]
-"""The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
 
 
 class Fit(NamedTuple):

@@ -47,7 +47,6 @@ from raftalloc.core.model.resources.card_constraints import (
 from raftalloc.core.model.resources.card_memory import node_gigabytes, suits, to_mib
 from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.core.model.scheduling.placement_spec import Toleration
-from raftalloc.core.state.fleet.fit import Cards
 from raftalloc.core.state.fleet.locations import LocationCache
 from raftalloc.core.state.fleet.matrix import Matrix, exact_sum
 from raftalloc.core.state.fleet.node_filters import NodeFilters
@@ -57,6 +56,9 @@ from raftalloc.core.state.fleet.node_load import LoadReports
 _DEVICES_MIN = 8
 _MASKS_MAX = 512
 """Size at which each mask cache is cleared."""
+
+type Cards = tuple[tuple[str, ...], tuple[int, ...], tuple[Constraint, ...]]
+"""The acceptable models and sizes of GPUs, as arguments of `Fleet.model_mask`."""
 
 
 class Fleet:

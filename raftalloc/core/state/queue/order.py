@@ -18,15 +18,13 @@ off under older rules, here and in the buckets, and give it bounds in `fastpath.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.state.queue.agent_turns import HOLDINGS, LAST_SERVICE
 
-_Ranks_co = TypeVar("_Ranks_co", covariant=True)
 
-
-class Requests(Protocol[_Ranks_co]):
+class Requests[Ranks](Protocol):
     """The requests to order. Each method ranks them, lowest first, and may return None for a tie.
 
     `scheduler.order.rows` returns a column for many requests, and `scheduler.order.pairs` the
@@ -34,10 +32,10 @@ class Requests(Protocol[_Ranks_co]):
     """
 
     def uses_priorities(self) -> bool: ...
-    def field(self, key: ByField, /) -> _Ranks_co | None: ...
-    def nominal_ranks(self) -> _Ranks_co | None: ...
-    def share_ranks(self) -> _Ranks_co | None: ...
-    def turn_part(self, index: int, /) -> _Ranks_co | None: ...
+    def field(self, key: ByField, /) -> Ranks | None: ...
+    def nominal_ranks(self) -> Ranks | None: ...
+    def share_ranks(self) -> Ranks | None: ...
+    def turn_part(self, index: int, /) -> Ranks | None: ...
 
 
 class Key(Protocol):
