@@ -16,7 +16,6 @@ from raftalloc.server.setup.handler import (
     Entries,
     Entry,
     Handler,
-    Request,
     Step,
     without_empty,
 )
@@ -24,7 +23,7 @@ from raftalloc.server.setup.handler import (
 _EMPTY_SCOPE: Final = "(former principal)"
 
 
-class DenialHandler(Handler[Request]):
+class DenialHandler[Request](Handler[Request]):
     """A section whose objects are only ever added."""
 
     permission = access.MANAGE_ACCESS
