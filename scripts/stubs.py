@@ -40,7 +40,6 @@ NATURALLY_IDEMPOTENT = {
     "Allocator.CloseSession",
     "Allocator.OpenSession",
     "Fleet.Heartbeat",
-    "Admin.RaiseRules",
     "Admin.ResumeScheduling",
     "Admin.ConfirmTime",
     "Admin.RecordBackup",

@@ -148,8 +148,6 @@ def load_cluster_records() -> list[ClusterRecord]:
     """Return this host's records, latest first."""
     paths: list[Path] = []
     with suppress(OSError):
-        # A cluster that a release before 0.6.0 started is recorded in running/.
-        paths += user_directory().glob(f"running/{_digest(os.uname().nodename)}-*.json")
         paths += host_directory().glob("*.json")
     found = {}
     for path in paths:

@@ -21,7 +21,6 @@ SETUP_METHODS: Final = {
         "RevokeCertificate",
         "SetPrincipalLimits",
     ),
-    "Admin": ("RaiseRules",),
     "Analytics": ("SetPrices", "EditPrices"),
     "Fleet": ("RegisterNode", "Cordon", "Uncordon", "Drain", "RemoveNode"),
     "Pools": ("SetPool", "DeletePool", "MoveNodes", "ScalePool"),

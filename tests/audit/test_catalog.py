@@ -24,7 +24,6 @@ from tests.core.support import specimens
 EVERYTHING = RecordFilter(kinds=frozenset(catalog.KINDS))
 DIGEST = "5ec2e7" * 6
 WRITES_WITHOUT_IDEMPOTENCY = {
-    "Admin/RaiseRules": "submits SwitchRules as the caller",
     "Admin/ConfirmTime": "submits ConfirmTime as the caller",
     "Admin/RecordBackup": "submits RecordBackup as the caller",
     "Admin/ResumeScheduling": "submits ResumeScheduling as the caller",

@@ -16,7 +16,7 @@ from raftalloc import ConfigError, Rejected, SyncResourceManager, Unavailable
 from raftalloc.cli import connection
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
-from raftalloc.config import find_client_tls, user
+from raftalloc.config import find_client_tls
 from raftalloc.config.user import SavedConnection, connection_path, save_connection
 from raftalloc.manager.backend import Target, find_cluster
 from raftalloc.manager.setup_guard import SETUP_METHODS
@@ -148,16 +148,6 @@ def test_cluster_without_its_settings_is_an_error_until_down(tmp_path, settings,
         find_cluster(NO_ARGUMENTS)
     assert raftalloc("down", "-d", str(tmp_path / "a")).exit_code == Exit.OK
     assert find_cluster(NO_ARGUMENTS) is None
-
-
-def test_cluster_that_an_earlier_release_started_is_found(tmp_path):
-    cluster = record_cluster(tmp_path / "a")
-    shutil.rmtree(user.host_directory())
-    path = user.user_directory() / f"running/{user._digest(os.uname().nodename)}-1.json"
-    path.parent.mkdir()
-    record = {"kind": "cluster", "directory": str(cluster.directory), "processes": [[1, 1]]}
-    path.write_text(json.dumps(record))
-    assert found_by_all() == cluster.endpoints
 
 
 @pytest.mark.parametrize("is_invited", [False, True])

@@ -6,11 +6,9 @@ from pathlib import Path
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.replicas.ports import free_ports
 from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state.root import RULES_VERSION
-from raftalloc.errors import Rejected
 from raftalloc.server.wiring import components
 from tests.compat.deployment import Deployment
 
@@ -83,12 +81,6 @@ def test_held_replica_creates_data_on_the_previous_rules(run, tmp_path, monkeypa
     async def scenario():
         async with ResourceManager(data_dir=tmp_path) as manager:
             assert await rules_version(manager) == PREVIOUS_RULES
-            newest = admin_pb2.RaiseRulesRequest(version=RULES_VERSION)
-            with pytest.raises(
-                Rejected, match=f"no support for rules version {RULES_VERSION}"
-            ) as refusal:
-                await manager.client.admin.raise_rules(newest)
-            assert f"{HOLD}=hold" in refusal.value.remedy
 
     monkeypatch.setenv(HOLD, "hold")
     run(scenario())

@@ -4,14 +4,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.client import Client
 from raftalloc.core.decide import rules_version
 from raftalloc.core.evolve import dispatch
 from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.core.state import root
-from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
+from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from tests.server.support.cluster import running_cluster
 from tests.service.support.fakes import Replica, entry_of
 from tools.support.memory_store import MemoryStore
@@ -45,14 +44,6 @@ def test_rules_rise_only_after_every_replica_reports_support(
             support = leader.replica._gossip.rules
             await until(lambda: support.members_without(root.RULES_VERSION) == [held_id])
             async with Client([leader.address]) as client:
-
-                async def raise_rules(version: int) -> int:
-                    request = admin_pb2.RaiseRulesRequest(version=version)
-                    return (await client.admin.raise_rules(request)).rules_version
-
-                with pytest.raises(Rejected, match=f"reported by {held_id}") as rejected:
-                    await raise_rules(root.RULES_VERSION)
-                assert rejected.value.code == "RULES_UNKNOWN"
                 status = await client.admin.status()
                 assert (status.rules_version, status.rules_awaited) == (PREVIOUS_RULES, [held_id])
 
@@ -62,11 +53,6 @@ def test_rules_rise_only_after_every_replica_reports_support(
                     lambda: {each.rules_version for each in engines} == {root.RULES_VERSION}
                 )
                 assert not (await client.admin.status()).rules_awaited
-                assert await raise_rules(1) == root.RULES_VERSION
-                with pytest.raises(Rejected, match="no support for rules version 99"):
-                    await raise_rules(99)
-                with pytest.raises(InvalidRequest, match="version"):
-                    await raise_rules(0)
 
     run(scenario(), timeout=60)
 

@@ -462,50 +462,6 @@ class TransferLeadershipResponse(_message.Message):
 Global___TransferLeadershipResponse: _TypeAlias = TransferLeadershipResponse  # noqa: Y015
 
 @_typing.final
-class RaiseRulesRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VERSION_FIELD_NUMBER: _builtins.int
-    version: _builtins.int
-    """Required. The new rules version, at least 1."""
-    def __init__(
-        self,
-        *,
-        version: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaiseRulesRequest: _TypeAlias = RaiseRulesRequest  # noqa: Y015
-
-@_typing.final
-class RaiseRulesResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RULES_VERSION_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
-    rules_version: _builtins.int
-    """The version of the decision rules in effect."""
-    index: _builtins.int
-    """The log index of the decision."""
-    def __init__(
-        self,
-        *,
-        rules_version: _builtins.int = ...,
-        index: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "rules_version", b"rules_version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaiseRulesResponse: _TypeAlias = RaiseRulesResponse  # noqa: Y015
-
-@_typing.final
 class ResumeSchedulingRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

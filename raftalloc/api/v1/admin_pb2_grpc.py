@@ -55,11 +55,6 @@ class AdminStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotResponse.FromString,
                 _registered_method=True)
-        self.RaiseRules = channel.unary_unary(
-                '/raftalloc.api.v1.Admin/RaiseRules',
-                request_serializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesRequest.SerializeToString,
-                response_deserializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesResponse.FromString,
-                _registered_method=True)
         self.ResumeScheduling = channel.unary_unary(
                 '/raftalloc.api.v1.Admin/ResumeScheduling',
                 request_serializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.ResumeSchedulingRequest.SerializeToString,
@@ -126,16 +121,6 @@ class AdminServicer(object):
 
     def Snapshot(self, request, context):
         """Writes a state snapshot on the receiving replica immediately.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RaiseRules(self, request, context):
-        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
-        raises the version by itself, once every replica supports it. It cannot be lowered.
-
-        Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -218,11 +203,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Snapshot,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotResponse.SerializeToString,
-            ),
-            'RaiseRules': grpc.unary_unary_rpc_method_handler(
-                    servicer.RaiseRules,
-                    request_deserializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesRequest.FromString,
-                    response_serializer=raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesResponse.SerializeToString,
             ),
             'ResumeScheduling': grpc.unary_unary_rpc_method_handler(
                     servicer.ResumeScheduling,
@@ -369,33 +349,6 @@ class Admin(object):
             '/raftalloc.api.v1.Admin/Snapshot',
             raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_admin__pb2.SnapshotResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RaiseRules(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftalloc.api.v1.Admin/RaiseRules',
-            raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesRequest.SerializeToString,
-            raftalloc_dot_api_dot_v1_dot_admin__pb2.RaiseRulesResponse.FromString,
             options,
             channel_credentials,
             insecure,

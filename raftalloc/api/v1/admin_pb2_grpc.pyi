@@ -44,12 +44,6 @@ class AdminStub:
     """Reads one chunk of a retained historical state, in snapshot format."""
     Snapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]
     """Writes a state snapshot on the receiving replica immediately."""
-    RaiseRules: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaiseRulesRequest, _admin_pb2.RaiseRulesResponse]
-    """Makes sure that the cluster uses at least a version of the decision rules. The leader also
-    raises the version by itself, once every replica supports it. It cannot be lowered.
-
-    Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
-    """
     ResumeScheduling: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeSchedulingRequest, _admin_pb2.ResumeSchedulingResponse]
     """Leaves recovery mode: extends the leases by the pause, then fires due timers and admits pending
     requests. Does nothing if scheduling is not paused.
@@ -91,12 +85,6 @@ class AdminAsyncStub(AdminStub):
     """Reads one chunk of a retained historical state, in snapshot format."""
     Snapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Writes a state snapshot on the receiving replica immediately."""
-    RaiseRules: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaiseRulesRequest, _admin_pb2.RaiseRulesResponse]  # type: ignore[assignment]
-    """Makes sure that the cluster uses at least a version of the decision rules. The leader also
-    raises the version by itself, once every replica supports it. It cannot be lowered.
-
-    Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
-    """
     ResumeScheduling: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeSchedulingRequest, _admin_pb2.ResumeSchedulingResponse]  # type: ignore[assignment]
     """Leaves recovery mode: extends the leases by the pause, then fires due timers and admits pending
     requests. Does nothing if scheduling is not paused.
@@ -159,18 +147,6 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SnapshotResponse, _abc.Awaitable[_admin_pb2.SnapshotResponse]]:
         """Writes a state snapshot on the receiving replica immediately."""
-
-    @_abc_1.abstractmethod
-    def RaiseRules(
-        self,
-        request: _admin_pb2.RaiseRulesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RaiseRulesResponse, _abc.Awaitable[_admin_pb2.RaiseRulesResponse]]:
-        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
-        raises the version by itself, once every replica supports it. It cannot be lowered.
-
-        Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
-        """
 
     @_abc_1.abstractmethod
     def ResumeScheduling(

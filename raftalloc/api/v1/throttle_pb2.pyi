@@ -1787,8 +1787,7 @@ class MeterReading(_message.Message):
     @_builtins.property
     def committed(self) -> Global___Bill:
         """The cumulative usage that settled calls may still add to their estimates, as background calls do.
-        Budgets keep it free until it decreases or their period ends, and nothing bills it. It needs
-        `CallPricing.takes_commitments`.
+        Budgets keep it free until it decreases or their period ends, and nothing bills it.
         """
 
     @_builtins.property
@@ -1878,7 +1877,6 @@ class CallPricing(_message.Message):
     BALANCES_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
     TOKENS_PRICED_FIELD_NUMBER: _builtins.int
-    TAKES_UNMETERED_FIELD_NUMBER: _builtins.int
     MODEL_LISTS_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     TAKES_COMMITMENTS_FIELD_NUMBER: _builtins.int
@@ -1898,12 +1896,10 @@ class CallPricing(_message.Message):
     """Whether the API has prices for tokens, and the model has no request price of its own. A call
     that reports no usage is then of unknown cost.
     """
-    takes_unmetered: _builtins.bool
-    """Always true. A client of 0.12.0 sends `unmetered_requests` only if it is."""
     cluster: _builtins.str
     """An opaque name of the cluster, which tells apart two clusters with the same ID."""
     takes_commitments: _builtins.bool
-    """Whether the rules version allows `MeterReading.committed`."""
+    """Always true. A client of 0.13.0 sends `MeterReading.committed` only if it is."""
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
         """The budgets that bind the holder, for use during an outage."""
@@ -1924,14 +1920,13 @@ class CallPricing(_message.Message):
         balances: _abc.Iterable[Global___BudgetBalance] | None = ...,
         quota: _builtins.str = ...,
         tokens_priced: _builtins.bool = ...,
-        takes_unmetered: _builtins.bool = ...,
         model_lists: _abc.Iterable[Global___ModelList] | None = ...,
         cluster: _builtins.str = ...,
         takes_commitments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "quota", b"quota", "requests_priced", b"requests_priced", "takes_commitments", b"takes_commitments", "takes_unmetered", b"takes_unmetered", "tokens_priced", b"tokens_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "quota", b"quota", "requests_priced", b"requests_priced", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

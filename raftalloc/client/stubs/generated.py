@@ -208,24 +208,6 @@ class AdminService(Service):
 
     path = "Admin"
 
-    async def raise_rules(
-        self,
-        request: admin_pb2.RaiseRulesRequest,
-        *,
-        timeout: float | None = None,
-    ) -> admin_pb2.RaiseRulesResponse:
-        """Makes sure that the cluster uses at least a version of the decision rules. The leader also
-        raises the version by itself, once every replica supports it. It cannot be lowered.
-
-        Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
-        """
-        return await self._caller.read(
-            self._method("RaiseRules"),
-            request,
-            admin_pb2.RaiseRulesResponse,
-            timeout=timeout,
-        )
-
     async def resume_scheduling(
         self,
         request: admin_pb2.ResumeSchedulingRequest,

@@ -270,7 +270,7 @@ def biller_of(permit: Permit) -> str:
 def commit_rest(permit: Permit, hold: TokenUsage, billed: TokenUsage) -> None:
     """Have budgets keep the part of `hold` above `billed` free, in place of the permit's earlier commitment.
 
-    Call this just before `settle` or `amend`, which report it. It needs `CallPricing.takes_commitments`.
+    Call this just before `settle` or `amend`, which report it.
     """
     meter = permit._driver.state.meter
     held, paid = (of_usage(0, each, takes_cost=meter.takes_cost) for each in (hold, billed))

@@ -36,7 +36,7 @@ def may_have_spent(state: State) -> bool:
     return bool(state.token or has_calls) or not all(each.idle for each in accounts)
 
 
-def find_new_budgets(state: State, command: ApplyQuotas) -> Iterator[tuple[str, Budget]]:
+def _find_new_budgets(state: State, command: ApplyQuotas) -> Iterator[tuple[str, Budget]]:
     """Yield the quota and the budget for each kind and period that the command adds."""
     for quota in work.counted(command.nodes, 3):
         for budget in quota.allowance.budgets:
@@ -50,7 +50,7 @@ def open_budgets(state: State, command: ApplyQuotas) -> Iterator[Event]:
         if _find_account(state, each.quota, each.key) is None and _is_in_period(state, each):
             yield _build_event(each)
     if state.rules.late_earlier_spending and not command.earlier_spending and may_have_spent(state):
-        for quota, budget in find_new_budgets(state, command):
+        for quota, budget in _find_new_budgets(state, command):
             yield EarlierSpendingAwaited(quota, *budget.key, command.within)
 
 

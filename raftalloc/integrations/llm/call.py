@@ -392,18 +392,10 @@ class Call(Exchange):
             counted = reader.usage(Tokens(reserved.input_tokens, output))
         is_running = reader.is_background and reader.pending_id and not self._has_stopped
         if is_running and usage.output <= cautious.output:
-            usage = self._commit_hold(usage)
+            # A running background call keeps its hold in the budgets.
+            commit_rest(self._permit, self.quote.price_cautious(), usage)
+            self._is_committed = True
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
-
-    def _commit_hold(self, estimate: TokenUsage) -> TokenUsage:
-        """Keep the hold of a running background call in the budgets, and return the usage to bill."""
-        hold = self.quote.price_cautious()
-        pricing = self.quote.pricing()
-        if not (pricing and pricing.takes_commitments):  # Under rules 12, only a bill can do that.
-            return hold
-        commit_rest(self._permit, hold, estimate)
-        self._is_committed = True
-        return estimate
 
     def _is_unmetered(self) -> bool:
         """Whether to mark a call without usage. A failure is free where a request price is the whole cost."""

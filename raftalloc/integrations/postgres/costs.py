@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS, TOKEN_DIMENSIONS
-from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.postgres.usage import (
     HOUR_MS,
     Exported,
@@ -66,8 +65,8 @@ async def load_cost_status(transaction: Transaction) -> tuple[Exported, Digests]
 
 async def read_costs(
     client: Client, exported: Exported, known: Digests, timeout: float
-) -> CostWindow | None:
-    """Return the next window, or None if the cluster's version cannot itemize costs."""
+) -> CostWindow:
+    """Return the next window."""
 
     async def read_rows(from_ms: int, until_ms: int, step_ms: int) -> Rows:
         request = analytics_pb2.CostRequest(
@@ -75,10 +74,6 @@ async def read_costs(
         )
         return _to_rows(await client.analytics.cost(request, timeout=timeout), from_ms, step_ms)
 
-    try:
-        await read_rows(1, 2, HOUR_MS)
-    except InvalidRequest:
-        return None
     prices = _digest((await client.analytics.get_prices(analytics_pb2.GetPricesRequest())).prices)
     outdated = None
     if changed := [int(at) for at in {*prices, *known} if prices.get(at) != known.get(at)]:

@@ -73,7 +73,6 @@ def _describe(quota: str, workflow: str, budget: BudgetStatus) -> JsonObject:
         "committed": budget.committed,
         "delegated": budget.delegated,
         "available": budget.available,
-        "held": budget.committed,
         "left": budget.left,
         "incomplete": budget.is_incomplete,
         "renews_at": budget.renews_at and budget.renews_at.isoformat(),

@@ -30,8 +30,8 @@ UPKEEP_METHODS: Final = frozenset(
 )
 """The methods that keep, collect or end existing work."""
 _APPLY: Final = "Allocator/Apply"
-_REFILL_SECONDS: Final = 2
-"""An overdrawn bucket is full again after this time."""
+_REFILL_SECONDS: Final = 1
+"""An empty bucket is full again after this time."""
 
 
 class CallLimits:
@@ -49,18 +49,17 @@ class CallLimits:
         if not (rpc.name == _APPLY and request.agents):
             self.take(call.principal, rate)
             return
-        # A mixed batch cannot wait, and clients before 0.6.0 do not retry single rows. The overdraft
-        # gives them time to be refused another call, after which they stop mixing.
+        # The batch's releases and renewals must still pass.
         try:
-            self.take(call.principal, rate, overdraft=rate)
+            self.take(call.principal, rate)
         except Overloaded as error:
             call.new_work_refusal = error.with_traceback(None)
 
-    def take(self, principal: str, rate: int, overdraft: int = 0) -> None:
+    def take(self, principal: str, rate: int) -> None:
         now = self._clock.monotonic()
         level, updated = self._buckets.get(principal, (rate, now))
         level = min(rate, level + (now - updated) * rate)
-        if level + overdraft < 1:
+        if level < 1:
             raise Overloaded(
                 f"principal {principal} has reached its limit of {rate} calls per second",
                 retry_after=(1 - level) / rate,

@@ -9,8 +9,7 @@ from raftalloc.core import invariants
 from raftalloc.core.model import rejections
 from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.cluster.recovery import ResumeScheduling
-from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
-from raftalloc.core.model.required_rules import RULES_REMEDY
+from raftalloc.core.model.commands import CommandEnvelope, Tick
 from raftalloc.core.query.table_sizes import nearly_full_tables
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
@@ -256,28 +255,6 @@ class AdminServicer(ReplicasServicer):
         """Write a state snapshot now."""
         index, path, size = await self._engine.snapshot()
         return admin_pb2.SnapshotResponse(index=index, path=path, bytes=size)
-
-    async def RaiseRules(
-        self, request: admin_pb2.RaiseRulesRequest, call: Call
-    ) -> admin_pb2.RaiseRulesResponse:
-        """Make sure that the cluster uses at least a rules version. Idempotent."""
-        version = request.version
-        if version < 1:
-            raise InvalidRequest("version", f"{version} is out of range", "use version 1 or higher")
-        await self._writer.catch_up()
-        is_newer = version > self._engine.state.rules_version
-        if is_newer and (unsupported := self._gossip.rules.members_without(version)):
-            raise Rejected(
-                rejections.RULES_UNKNOWN,
-                f"no support for rules version {version} reported by {', '.join(unsupported)}",
-                field="version",
-                remedy=RULES_REMEDY,
-            )
-        command = SwitchRules(version) if is_newer else Tick()
-        outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
-        return admin_pb2.RaiseRulesResponse(
-            rules_version=self._engine.state.rules_version, index=outcome.index
-        )
 
     async def ResumeScheduling(
         self, request: admin_pb2.ResumeSchedulingRequest, call: Call

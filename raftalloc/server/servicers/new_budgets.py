@@ -1,20 +1,17 @@
 """Complete the balances of new budgets, on the leader. See `core.quota.earlier_spending`."""
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.core.model.commands import CommandEnvelope, CountEarlierSpending, Tick
-from raftalloc.core.quota.earlier_spending import find_new_budgets, may_have_spent
 from raftalloc.errors import RaftallocError
-from raftalloc.server.past_spending import NewBudget, list_incomplete, read_totals
+from raftalloc.server.past_spending import list_incomplete, read_totals
 from raftalloc.service.billing_zone import due_calendars
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.core.model.commands import ApplyQuotas
     from raftalloc.runtime.ports import Clock
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.rollups import RollupReads
@@ -54,20 +51,6 @@ class NewBudgets:
         self._task: asyncio.Task[None] | None = None
         self._unsubscribe = engine.observe("new_budgets", self._on_applied)
         self._start()
-
-    async def with_spending(self, command: ApplyQuotas, call: Call) -> ApplyQuotas:
-        """While the rules are held at 12, put the earlier spending in the command. Raises like `RollupReads.run`."""
-        state = self._engine.state
-        if state.rules.late_earlier_spending or not may_have_spent(state):
-            return command
-        now_ms = self._cluster_clock.now_ms()
-        budgets = [
-            NewBudget.of(state, name, each.key, now_ms)
-            for name, each in find_new_budgets(state, command)
-        ]
-        totals = await read_totals(state, budgets, now_ms, partial(self._rollups.run, call))
-        parts = (part for each in budgets for part in each.to_spending(totals[each]))
-        return replace(command, earlier_spending=tuple(part for part in parts if part.amount))
 
     async def wait_for_count(self, since_ms: int, call: Call) -> None:
         """Wait briefly until the budgets that were set since a time have their earlier spending."""

@@ -174,9 +174,6 @@ class Writer:
             command = replace(command, quotas=call.scope.quotas)
         elif isinstance(command, QuotaCommand):
             command = confine_change(self._engine.state, call.authority, command)
-            if isinstance(command, ApplyQuotas) and self._new_budgets:
-                self.check(call, command)
-                command = await self._new_budgets.with_spending(command, call)
         elif isinstance(command, SetRateLimit):
             await self.catch_up()  # An omitted setting is read from the state.
             names_nested = request.limit.HasField("nested")

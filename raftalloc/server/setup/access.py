@@ -169,13 +169,10 @@ class BindingHandler(Handler[pb.Binding]):
         for name, entry in changed.items():
             yield Step([name], partial(self._bind, entry.request))
         kept = [each.request for each in context.result[self.section].values()]
-        exact = context.rules.tokens_end_with_bindings
-        if exact:
-            losers = {each.request.principal for each in deleted.values()}
-            self._note_revocations(losers - {each.principal for each in kept}, context)
+        losers = {each.request.principal for each in deleted.values()}
+        self._note_revocations(losers - {each.principal for each in kept}, context)
         for name, entry in deleted.items():
-            unbind = partial(self._unbind, entry.request, kept, exact=exact)
-            yield Step([name], unbind, is_deletion=True)
+            yield Step([name], partial(self._unbind, entry.request), is_deletion=True)
 
     def _note_revocations(self, principals: set[str], context: Context) -> None:
         context.notes += (
@@ -187,23 +184,15 @@ class BindingHandler(Handler[pb.Binding]):
     async def _bind(self, binding: pb.Binding, client: Client) -> None:
         await client.access.bind(pb.BindRequest(binding=binding))
 
-    async def _unbind(
-        self, binding: pb.Binding, kept: list[pb.Binding], client: Client, *, exact: bool
-    ) -> None:
+    async def _unbind(self, binding: pb.Binding, client: Client) -> None:
         scope = without_empty(
             principal=binding.principal, role=binding.role, quota=binding.quota, pool=binding.pool
         )
         try:
-            await client.access.unbind(pb.UnbindRequest(**scope, exact=exact))
+            await client.access.unbind(pb.UnbindRequest(**scope, exact=True))
         except Rejected as error:
             if error.code != UNKNOWN_BINDING:
                 raise
-        if exact:
-            return
-        # The previous release's rules also remove narrower bindings, so restore those that stay.
-        for each in kept:
-            if all(getattr(each, key) == value for key, value in scope.items()):
-                await self._bind(each, client)
 
     def _entry(
         self, given: pb.Binding, source: Section | None = None

@@ -11,7 +11,6 @@ from raftalloc.config import Config
 from raftalloc.config.source import Section
 from raftalloc.core.model.cluster.access import LOCAL
 from raftalloc.core.model.commands import Command
-from raftalloc.core.model.rules import RULES, RULES_13, Rules
 from raftalloc.errors import ConfigError
 
 
@@ -59,7 +58,6 @@ class Context:
     delegated: tuple[str, ...] = ()
     """The quotas below which the caller manages quotas, if it is confined to any."""
     now_ms: int = 0
-    rules: Rules = RULES[RULES_13]
     gpu_models: Sequence[str] = ()
     """The fleet's GPU models, if the file has prices."""
     manages_access: bool = True

@@ -29,7 +29,6 @@ from raftalloc.core.model.fleet.offers import offered_kinds
 from raftalloc.core.model.rejections import RULES_UNKNOWN
 from raftalloc.core.model.required_rules import RULES_REMEDY, required_rules
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
-from raftalloc.core.model.rules import RULES
 from raftalloc.errors import ConfigError, Forbidden, Rejected
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
 from raftalloc.server.setup.quotas import quota_defaults
@@ -107,10 +106,8 @@ class Plan:
                 VIEW in each.permissions and not each.binding.quota for each in self._grants
             ):
                 self._skip_quotas_of_bindings()
-        if self._wanted.keys() & {"reservations", "bindings"}:
-            status = await client.admin.status()
-            context.now_ms = status.clock_ms
-            context.rules = RULES.get(status.rules_version, context.rules)
+        if "reservations" in self._wanted:
+            context.now_ms = (await client.admin.status()).clock_ms
         if "prices" in self._wanted:
             with suppress(Forbidden):  # Only the preview needs them.
                 context.gpu_models = (await client.usage.utilization()).gpu_models

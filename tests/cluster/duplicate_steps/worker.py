@@ -19,7 +19,7 @@ async def run_step(manager, step, delay_s, work_s, options):
     while True:
         try:
             async with manager.acquire(
-                slot=1, agent_id=step, idempotency_key=step, local=False, **options
+                slot=1, agent_id=step, idempotency_key=step, **options
             ) as held:
                 report(step, "entered", held.fencing_token)
                 await asyncio.sleep(work_s)

@@ -28,6 +28,7 @@ def outputs(version: str) -> dict[str, Path]:
         "schemas": COMPAT / "golden" / version,
         "logs": COMPAT / "golden/decisions" / f"{version}.msgpack.xz",
         "data": COMPAT / "fixtures" / version,
+        "crashes": COMPAT / "fixtures" / f"crashed-{version}",
     }
 
 
@@ -35,7 +36,7 @@ def run_recorder(name: str, source: Path, output: Path) -> None:
     """Run a recorder on the release in `source`. A failure leaves no partial output."""
     staged = source / f"recorded-{name}"
     command = [sys.executable, "-m", f"tests.compat.recording.{name}", str(staged)]
-    if name == "data":
+    if name in ("data", "crashes"):
         command = [*ANONYMOUS_HOST, *command]
     # Under CI=true, Hypothesis draws the same examples in every run.
     environment = {**os.environ, "PYTHONPATH": str(source), "CI": "true"}

@@ -108,10 +108,9 @@ def test_unusable_minimum_is_reported(min_size, group):
     [
         ({"group": "other-1234abcd", "labels": {naming.OWN_GROUP_LABEL: "other-1234abcd"}}, True),
         ({"group": "edited", "labels": {naming.OWN_GROUP_LABEL: "other-1234abcd"}}, False),
-        ({"group": "train-1234abcd", "size": "4"}, True),
         ({"group": "train-20250101", "size": "5"}, False),
     ],
-    ids=["marked", "edited", "from-an-older-release", "shared"],
+    ids=["marked", "edited", "shared"],
 )
 def test_copy_of_a_job_does_not_take_the_generated_group_for_a_named_one(template, is_own):
     assert job(parallelism=4, completions=8, **template).minimum == is_own

@@ -5,7 +5,6 @@ import itertools
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
 from unittest.mock import Mock
 
 import httpx
@@ -17,9 +16,7 @@ from raftalloc import SyncResourceManager
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.integrations.llm import rate_limited
 from tests.doc_examples import ROOT, find_example
-from tests.integrations.llm.conftest import Team
 from tests.integrations.llm.support import NO_ROOTS, eventually, expect_cost, money
-from tools.support.mock_provider.account import price_table
 from tools.support.mock_provider.replies import json_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
 
@@ -105,20 +102,6 @@ def test_jobs_are_billed_their_estimate_and_commit_their_hold_until_retrieved(te
         client.responses.retrieve(job_id)
     expect_cost(team, provider.bill())
     expect_budget(team, provider.bill(), committed=0)
-
-
-def test_job_is_billed_its_hold_while_the_rules_are_held(provider, tmp_path, monkeypatch):
-    monkeypatch.setenv("RAFTALLOC_UPGRADE_RULES", "hold")
-    with SyncResourceManager(data_dir=str(tmp_path)) as manager, ExitStack() as stack:
-        team = Team("held", manager, provider.url, stack)
-        team.set_quota(budgets={"cost": "1.2/30d"})
-        team.set_limit()
-        manager.update_prices(token_rates={team.name: price_table()})
-        client = team.client(openai)
-        job = client.responses.create(model="mock", input="Why?", background=True)
-        expect_budget(team, HOLD, committed=0)
-        client.responses.retrieve(job.id)
-        expect_budget(team, provider.bill(), committed=0)
 
 
 def test_job_that_is_cancelled_without_usage_gives_up_its_hold(team, provider):

@@ -75,7 +75,7 @@ def test_the_balance_shows_what_allocations_have_committed(team, manager):
     with manager.acquire({"cpu": 2}, duration="3h", **request):
         (shown,) = balance(team)["budgets"]
         assert shown["spent"] + shown["committed"] == pytest.approx(6, abs=0.01)
-        assert shown["held"] == shown["committed"] > 5
+        assert shown["committed"] > 5
         assert shown["available"] == pytest.approx(4, abs=0.01)
         assert (shown["delegated"], shown["incomplete"], shown["runs_out_at"]) == (0, False, None)
     with manager.acquire({"cpu": 2}, **request):

@@ -34,8 +34,7 @@ async def exhaust_limit(harness):
     )
     clock = SimpleNamespace(monotonic=lambda: 0)
     limits = harness.replica._replica.dispatcher._authorizer._call_limits = CallLimits(clock)
-    for _ in range(2):
-        limits.take("team", 1, overdraft=1)
+    limits.take("team", 1)
     return SimpleNamespace(
         transport=transport,
         client=client,

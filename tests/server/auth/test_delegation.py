@@ -6,7 +6,6 @@ import pytest
 
 from raftalloc.api.v1 import (
     access_pb2,
-    admin_pb2,
     allocator_pb2,
     fleet_pb2,
     quotas_pb2,
@@ -14,6 +13,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.core.model import required_rules
+from raftalloc.core.model.commands import CommandEnvelope, SwitchRules
 from raftalloc.errors import Forbidden, RaftallocError
 from raftalloc.server.wiring import components
 from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
@@ -334,8 +334,7 @@ def test_bindings_from_older_rules_are_strict_and_keep_their_roles(monkeypatch):
         one, two = [await harness.as_principal(name, "node") for name in ("host1", "host2")]
         await register(one, "n")
         assert (await harness.admin.admin.status()).rules_version == 2
-        monkeypatch.setattr(components.RulesSupport, "members_without", lambda *_: [])
-        await harness.admin.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=11))
+        await harness.replica._replica._proposer.submit([CommandEnvelope(SwitchRules(11))])
         await heartbeat(one, "n")
         await reserve(agent, duration_ms=HOUR_MS, earliest=True)
         for call in (reserve(agent, standing=True), register(two, "n", pool="other")):

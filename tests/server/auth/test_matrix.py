@@ -54,7 +54,7 @@ ALLOWED = {
         Quotas.EditQuota Throttle.EditLimit Analytics.EditPrices!
     """,
     "admin legacy": """
-        Admin.TransferLeadership! Admin.Snapshot! Admin.RaiseRules! Admin.ResumeScheduling!
+        Admin.TransferLeadership! Admin.Snapshot! Admin.ResumeScheduling!
         Admin.ConfirmTime!
         Admin.AddReplica!
         Admin.RemoveReplica! Admin.ReplaceReplica! Admin.RecordBackup! Admin.ReadState! Events.ReadBlocks!

@@ -7,7 +7,6 @@ A Job's *minimum* is the fewest pods with which it may run. If that is below its
 is *elastic*: it starts with the pods that fit, and outlives the loss of some. Otherwise it is *rigid*.
 """
 
-import re
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Final
 
@@ -197,15 +196,8 @@ def project_job(body: Object, cluster: str) -> Job | None:
 
 def _is_generated_group(body: Object, group: str) -> bool:
     """Return whether the controller put a group in a Job's template, or in one that it was copied from."""
-    metadata = body["metadata"]
-    template_metadata = body["spec"]["template"]["metadata"]
-    if group in (_own_group(metadata), template_metadata["labels"].get(naming.OWN_GROUP_LABEL)):
-        return True
-    # Releases before 0.5.0 left no mark. Their groups had the Job's name, and no room for other pods.
-    has_form = re.fullmatch(f"{re.escape(metadata['name'][:54])}-[0-9a-f]{{8}}", group)
-    size_text = template_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION, "")
-    is_alone = parse_whole_number(size_text) <= body["spec"].get("parallelism", 1)
-    return bool(has_form) and is_alone and naming.has_queue_label(metadata)
+    labels = body["spec"]["template"]["metadata"]["labels"]
+    return group in (_own_group(body["metadata"]), labels.get(naming.OWN_GROUP_LABEL))
 
 
 def _own_group(metadata: Object) -> str:

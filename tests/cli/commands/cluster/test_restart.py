@@ -39,13 +39,13 @@ def pids():
 
 
 @contextmanager
-def unbroken_work(command, **options):
+def unbroken_work(command):
     """Assert that a default `run` job and a loop of `acquire` calls see no failure in the block."""
     done = threading.Event()
 
     def acquire_repeatedly():
         while not done.wait(0.05):
-            with manager.acquire(cpu=0.1, agent_id="looper-7d9f8b6c5-x2x4z", **options) as held:
+            with manager.acquire(cpu=0.1, agent_id="looper-7d9f8b6c5-x2x4z") as held:
                 tokens.append(held.fencing_token)
 
     tokens = []
@@ -90,8 +90,7 @@ def test_cluster_of_the_previous_release_is_upgraded_by_one_command(raftalloc):
     released = released_command(LATEST_RELEASE)
     subprocess.run([*released, *UP], check=True)
     assert running_versions(raftalloc) == [LATEST_RELEASE] * 3
-    # The loop has this release's client, whose local requests the previous release refuses.
-    with unbroken_work(released, local=False):
+    with unbroken_work(released):
         result = raftalloc(*RESTART)
     assert result.exit_code == Exit.OK, result.output
     assert running_versions(raftalloc) == [version("raftalloc")] * 3

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from raftalloc.cli.output import Exit
-from raftalloc.core.model.rules import PREVIOUS_RULES
 
 QUOTAS = "limits: {teams: {acme: {}}}\n"
 
@@ -77,18 +76,6 @@ def test_prune_narrows_a_binding_without_a_gap(cli):
     (binding,) = json.loads(cli("auth list --principal x --json").stdout)["bindings"]
     assert binding["quota"] == "acme"
     assert cli("audit log").stdout.count("RoleUnbound") == 1
-
-
-def test_prune_narrows_a_binding_while_the_rules_are_held(request, monkeypatch):
-    monkeypatch.setenv("RAFTALLOC_UPGRADE_RULES", "hold")
-    cli, replica = map(request.getfixturevalue, ("cli", "replica"))
-    assert replica.run(replica.asynchronous.client.admin.status()).rules_version == PREVIOUS_RULES
-    apply(cli, "{x: agent}")
-    cli("auth token create x")
-    apply(cli, "{x: [{role: agent, quota: acme}]}")
-    assert list_token_owners(cli) == ["x"]
-    (binding,) = json.loads(cli("auth list --principal x --json").stdout)["bindings"]
-    assert binding["quota"] == "acme"
 
 
 @pytest.mark.cluster
