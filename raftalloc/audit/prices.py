@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.audit.summaries import UNSET, quote
 from raftalloc.audit.units import display_price
-from raftalloc.core.model.accounting.costs import LIST
+from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, NAMES, Price, TokenPrice
 from raftalloc.core.model.quotas.calendars import format_utc
 
 if TYPE_CHECKING:
@@ -43,14 +43,25 @@ def _timelines(prices: PricesSet) -> dict[str, _Timeline]:
     timelines: dict[str, _Timeline] = {}
     for price in prices.prices:
         name = quote(":".join(filter(None, (price.kind, price.node_class))))
-        timelines.setdefault(name, {})[price.effective_ms] = _Entry(display_price(price.picos))
+        timelines.setdefault(name, {})[price.effective_ms] = _Entry(_display(price))
     for rate in prices.token_prices:
+        if rate.dimension == NAMES:
+            continue
         name = quote(f"{rate.provider}:{rate.dimension}")
         if rate.model:
             name += f" of {quote(rate.model)}"
-        text = quote(rate.source) if rate.dimension == LIST else display_price(rate.picos)
-        timelines.setdefault(name, {})[rate.effective_ms] = _Entry(text, rate.source)
+        timelines.setdefault(name, {})[rate.effective_ms] = _Entry(_display(rate), rate.source)
     return timelines
+
+
+def _display(price: Price | TokenPrice) -> str:
+    if price.is_ended:
+        return UNSET
+    if isinstance(price, TokenPrice) and price.dimension == LIST:
+        return quote(price.source)
+    if isinstance(price, TokenPrice) and price.dimension == DISCOUNT:
+        return f"{display_price(100 * price.picos)}%"
+    return display_price(price.picos)
 
 
 def _compare(name: str, before: _Timeline, after: _Timeline) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """The analysis and price methods of `ResourceManager`."""
 
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import analytics_pb2
@@ -17,6 +18,8 @@ from raftalloc.values.times import Duration, Timestamp, is_bare_date, to_duratio
 
 if TYPE_CHECKING:
     from raftalloc.replay.counterfactual.effect import ReplayEffect
+
+_log = logging.getLogger(__name__)
 
 
 class AnalyticsMixin(UsageMixin):
@@ -212,20 +215,28 @@ class AnalyticsMixin(UsageMixin):
         token_rates: TokenRates | None = None,
         currency: str = "",
         timezone: str = "",
+        discounts: Mapping[str, Amount] | None = None,
     ) -> None:
-        """Replace the cluster's price list, for past reports too. See also `update_prices`.
+        """Put these prices in force from now, and end the others, apart from imported ones.
+
+        Only a cluster's very first prices also cover its past. See also `update_prices`.
 
         Args:
             rates: Price per unit-hour by resource kind, as for `usage_report`.
             token_rates: Price per million, by provider and then by "input_tokens", "output_tokens",
                 "cache_read_tokens", "cache_write_tokens", "cache_write_1h_tokens", "tokens" or
                 "requests". A model has a table within its provider's.
-            currency: Label shown with costs, such as "USD".
-            timezone: IANA time zone of billing months and calendar budgets. Defaults to UTC.
+            currency: Label shown with costs, such as "USD". By default it stays.
+            timezone: IANA time zone of billing months and calendar budgets. By default it stays.
+            discounts: Percentages off the list prices of rate limits, such as `{"openai": "15%"}`.
+
+        Raises:
+            InvalidRequest: The list is full, or the currency cannot change.
         """
-        prices = build_price_list(rates, token_rates or {}, currency, timezone=timezone)
+        prices = build_price_list(rates, token_rates or {}, currency, 0, timezone, discounts)
         await self._connect().flush_limiters()
-        await self._client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+        request = analytics_pb2.SetPricesRequest(prices=prices)
+        _log_notes((await self._client.analytics.set_prices(request)).notes)
 
     async def update_prices(
         self,
@@ -235,20 +246,24 @@ class AnalyticsMixin(UsageMixin):
         currency: str = "",
         effective: Timestamp | None = None,
         timezone: str = "",
+        discounts: Mapping[str, Amount] | None = None,
     ) -> None:
         """Add or change prices, and keep the others. Budgets are not charged again.
+
+        The old and the new total of repriced bills are logged as a warning, and so is earlier usage
+        that stays without a price.
 
         Args:
             rates: Prices of resources, as for `set_prices`.
             token_rates: Prices of API use, such as `{"openai": {"gpt-4o": {"input_tokens": 2.5}}}`.
-            currency: A new label to show with costs.
-            effective: The time from which they apply. By default, a changed price applies from now,
-                and the first price for some usage also prices its past. A date without a time or
-                zone is a day of the billing zone.
+            currency: A new label to show with costs. Once usage has been billed, it needs a past `effective`.
+            effective: The time from which they apply. By default that is now, but a cluster's very first
+                prices also cover its past. A date without a time or zone is a day of the billing zone.
             timezone: A new time zone for billing months and calendar budgets.
+            discounts: Percentages off list prices, as for `set_prices`. "0%" ends one.
 
         Raises:
-            InvalidRequest: The list is full, or imported prices would get another currency.
+            InvalidRequest: The list is full, or the currency cannot change.
         """
         await self._connect().flush_limiters()
         effective_ms = 0
@@ -257,19 +272,24 @@ class AnalyticsMixin(UsageMixin):
             effective_ms = await resolve_billing_time(
                 self._client.analytics, effective, field="effective", zone=zone
             )
-        given = build_price_list(rates or {}, token_rates or {}, currency, effective_ms, timezone)
+        given = build_price_list(
+            rates or {}, token_rates or {}, currency, effective_ms, timezone, discounts
+        )
         patch = to_price_patch(given)
+        patch.effective_ms = effective_ms
         if effective is not None and is_bare_date(effective):
             patch.day_start_ms = effective_ms
-        await self._client.analytics.edit_prices(analytics_pb2.EditPricesRequest(patch=patch))
+        request = analytics_pb2.EditPricesRequest(patch=patch)
+        _log_notes((await self._client.analytics.edit_prices(request)).notes)
 
     async def get_prices(self) -> analytics_pb2.PriceList:
         """Get the cluster's price list.
 
         Returns:
-            The prices, in millionths of the currency unit.
+            The history of prices, in millionths of the currency unit. An import is one entry.
         """
-        return (await self._client.analytics.get_prices()).prices
+        request = analytics_pb2.GetPricesRequest(summarize_imports=True)
+        return (await self._client.analytics.get_prices(request)).prices
 
     async def _select(
         self,
@@ -289,3 +309,8 @@ class AnalyticsMixin(UsageMixin):
             "quota": check_name(quota, field="quota", optional=True),
             "pool": check_name(pool, field="pool", optional=True),
         }
+
+
+def _log_notes(notes: Iterable[str]) -> None:
+    for note in notes:
+        _log.warning("%s", note)

@@ -8,7 +8,7 @@ from raftalloc.core import work
 from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.quotas.quota_spec import BudgetKey, EarlierSpending
 from raftalloc.core.quota.spending import covered_kinds
-from raftalloc.server.convert.costs import prices_to_proto
+from raftalloc.server.convert.costs import pack_prices
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -91,7 +91,7 @@ async def read_totals(
     run_task: Callable[..., Awaitable[Any]],
 ) -> dict[NewBudget, Totals]:
     """Return each budget's spending up to and including `until_ms`, through a rollup worker's task."""
-    prices = prices_to_proto(state.prices).SerializeToString()
+    prices = pack_prices(state.prices)
     covered = {each.kind: covered_kinds(state, each.kind) for each in budgets}
     alike = defaultdict(list)
     for budget in work.counted(budgets, 2):

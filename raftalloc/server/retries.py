@@ -56,7 +56,12 @@ if TYPE_CHECKING:
     from raftalloc.service.leader.proposer import Proposer
     from raftalloc.service.steps import Steps
 
-Edit = quotas_pb2.EditQuotaRequest | throttle_pb2.EditLimitRequest | analytics_pb2.EditPricesRequest
+Edit = (
+    quotas_pb2.EditQuotaRequest
+    | throttle_pb2.EditLimitRequest
+    | analytics_pb2.EditPricesRequest
+    | analytics_pb2.SetPricesRequest
+)
 """A request with a patch, which the leader merges before it proposes a command."""
 CATCHING_UP_MAX: Final = 1_024
 """Small refused calls that a follower holds while it catches up."""
@@ -164,7 +169,10 @@ def edit_idempotency(principal: str, request: Edit) -> types_pb2.Idempotency:
     if not requests.parse_origin(principal, request.idempotency).key:
         return request.idempotency
     identity = repr((principal, request.DESCRIPTOR.name, request.idempotency.key)).encode()
-    patch = request.patch.SerializeToString(deterministic=True)
+    change = (
+        request.prices if isinstance(request, analytics_pb2.SetPricesRequest) else request.patch
+    )
+    patch = change.SerializeToString(deterministic=True)
     return types_pb2.Idempotency(
         key=f"edit-{blake2b(identity + patch, digest_size=16).hexdigest()}"
     )

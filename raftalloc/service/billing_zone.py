@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo
 
+from raftalloc.core.model.accounting.price_history import zone_at
 from raftalloc.core.model.quotas.billing_calendar import SetCalendar, Zone
 from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.telemetry.logs import get_logger
@@ -26,7 +27,7 @@ def due_calendars(state: State, now_ms: int) -> list[SetCalendar]:
     """Return the command that brings the budgets' calendar up to date, if it is not."""
     if not state.rules.zoned_budgets or state.recovery.paused_index:
         return []
-    name = state.prices.timezone
+    name = zone_at(state.prices, now_ms)
     calendar = state.budgets.calendar
     zone = resolve(name, now_ms // YEAR_MS) if name else Zone()
     if zone is None:

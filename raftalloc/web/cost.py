@@ -1,13 +1,14 @@
 """The cost report for a length of time, a month or a range of dates, and its export."""
 
-from datetime import date, datetime, time, timedelta
+from datetime import date, timedelta
 from typing import TYPE_CHECKING, Final
-from zoneinfo import ZoneInfo
 
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.client.stubs.billing_days import read_billing_zone
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.text import csv_cell
 from raftalloc.values.times import iso_time
+from raftalloc.values.zones import BillingZone, midnight_ms
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.encoding import encode_csv
 from raftalloc.web.history import resolve_start
@@ -29,8 +30,7 @@ async def read_cost(client: Client, arguments: Arguments) -> analytics_pb2.CostR
         arguments = resolve_start(arguments, "from_ms")
     request = parse_message(arguments, analytics_pb2.CostRequest)
     if first or last:
-        prices = await client.analytics.get_prices(analytics_pb2.GetPricesRequest())
-        zone = ZoneInfo(prices.prices.timezone or "UTC")
+        zone = await read_billing_zone(client.analytics)
         request.from_ms = _midnight_ms("from", first, zone) if first else 0
         request.until_ms = _midnight_ms("to", last, zone, days_later=1) if last else 0
         if last and request.until_ms <= request.from_ms:
@@ -60,9 +60,9 @@ async def export_cost(client: Client, arguments: Arguments) -> AsyncIterator[byt
     yield encode_csv([header, *rows])
 
 
-def _midnight_ms(field: str, text: str, zone: ZoneInfo, days_later: int = 0) -> int:
+def _midnight_ms(field: str, text: str, zone: BillingZone, days_later: int = 0) -> int:
     try:
         day = date.fromisoformat(text) + timedelta(days_later)
     except ValueError, OverflowError:
         raise InvalidRequest(field, f"{text!r:.40} is not a date", "use YYYY-MM-DD") from None
-    return max(int(datetime.combine(day, time(), zone).timestamp()) * 1000, 1)
+    return max(midnight_ms(day, zone), 1)

@@ -34,7 +34,9 @@ from raftalloc.analytics.rollups.measures import (
 from raftalloc.analytics.rollups.reader import COARSE_DAYS_WARNING, Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.accounting.billing import (
-    CACHE_DIMENSIONS,
+    CACHE_READ,
+    CACHE_WRITE,
+    CACHE_WRITE_1H,
     COST_NANOS,
     COSTED,
     INPUT,
@@ -44,10 +46,9 @@ from raftalloc.core.model.accounting.billing import (
     UNMETERED_REQUESTS,
 )
 from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.accounting.price_history import effective_times, in_force
 from raftalloc.core.model.accounting.pricing import (
-    OWN_COST,
     PriceTable,
-    effective_times,
     split_price_class,
     weigh,
 )
@@ -66,6 +67,11 @@ SAVINGS_MAX: Final = 10
 FILLED_WARNINGS_MAX: Final = 5
 NO_GROUP: Final = "(none)"
 _FLEET_MEASURES: Final = ("idle", "out_of_service", "capacity", "overdrawn")
+_FILL_RULES: Final = {
+    CACHE_READ: "as input",
+    CACHE_WRITE: "at up to 1.25 times input",
+    CACHE_WRITE_1H: "at up to twice input",
+}
 _MILLION: Final = 1_000_000
 
 Unpriced = dict[tuple[str, str, str, str], float]
@@ -107,12 +113,12 @@ class Pricing:
         """Add the cost of one model's use. Requests need no price of their own if their tokens have one."""
         table = self._table
         prices = call_prices(table, provider, model)
-        listed = {} if model == OTHERS else table.of_model(provider, model)
-        has_own_cost = bool(
-            bill.counts[COST_NANOS] if model == OTHERS else table.source(provider, model)
-        )
+        of_model = table.calls.of_model(provider, model)
+        listed = {} if model == OTHERS else of_model.stated
+        has_own_cost = bool(bill.counts[COST_NANOS] if model == OTHERS else of_model.source)
         # A price of 0 says nothing about the other tokens, unless input and output are both free.
-        has_token_price = any(map(listed.get, TOKEN_DIMENSIONS)) or listed.keys() >= {INPUT, OUTPUT}
+        is_free = listed.get(INPUT) == listed.get(OUTPUT) == 0
+        has_token_price = any(map(listed.get, TOKEN_DIMENSIONS)) or is_free
         has_tokens = any(bill.counts[name] for name in (*TOKEN_DIMENSIONS, *COSTED, COST_NANOS))
         stand_ins = _count_stand_in_tokens(bill)
         unknown_calls = stand_ins.total()
@@ -130,7 +136,7 @@ class Pricing:
                 continue
             if name in COSTED and has_own_cost:
                 continue
-            if name != REQUESTS and has_token_price:
+            if name != REQUESTS and has_token_price and (name in prices or is_free):
                 self.filled[provider, model, plain] += weigh(prices, ((name, count),))
             else:
                 self.unpriced[provider, model, plain, name.rpartition("_")[2]] += count
@@ -141,7 +147,9 @@ class Pricing:
 
 def call_prices(table: PriceTable, provider: str, model: str) -> Mapping[str, int]:
     """Return the prices of a model in the rollups. Of merged models, only their calls' own costs are known."""
-    return OWN_COST if model == OTHERS else table.of_calls(provider, model)
+    if model == OTHERS:
+        return table.calls.of_carried_costs(provider)
+    return table.of_calls(provider, model)
 
 
 def _describe_filled(parts: Iterable[tuple[History, Pricing]]) -> Iterator[str]:
@@ -151,7 +159,7 @@ def _describe_filled(parts: Iterable[tuple[History, Pricing]]) -> Iterator[str]:
         filled.update(pricing.filled)
     for (provider, model, dimension), _ in (+filled).most_common(FILLED_WARNINGS_MAX):
         of_model = f" of model {model}" if model else ""
-        rule = "as input" if dimension in CACHE_DIMENSIONS else "at the model's highest price"
+        rule = _FILL_RULES.get(dimension, "at the model's highest price")
         if dimension == TOKENS:  # A price for these would replace those of input and output.
             yield (
                 f"calls to {provider}{of_model} did not split their tokens into input and output, "
@@ -307,10 +315,9 @@ def _price_fleet(
         history.warn(f"the fleet's cost leaves out capacity without a price: {kinds}")
     unmatched = {
         f"{each.kind}:{each.node_class}"
-        for each in prices.prices
+        for each in in_force(prices.prices, history.until_ms - 1).values()
         if each.node_class
         and each.kind in costs["capacity"]
-        and each.effective_ms < history.until_ms
         and (each.kind, each.node_class.casefold()) not in matched
     }
     if unmatched and not history.view.pool:

@@ -17,7 +17,8 @@ from raftalloc.analytics.rollups.measures import AGENT_TYPE, KIND, PATH, POOL, P
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.accounting.costs import PricesSet
-from raftalloc.core.model.accounting.pricing import PriceTable, effective_times, split_price_class
+from raftalloc.core.model.accounting.price_history import effective_times
+from raftalloc.core.model.accounting.pricing import PriceTable, split_price_class
 from raftalloc.core.state.quotas.tree import DEFAULT
 
 LINE_DIMENSIONS: Final = (TEAM, AGENT_TYPE, *BILL_DIMENSIONS)

@@ -32,9 +32,9 @@ from raftalloc.analytics.rollups.writer import Limits, Writer
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model.accounting.costs import PricesSet
+from raftalloc.core.model.accounting.price_history import effective_times
 from raftalloc.core.model.accounting.pricing import (
     CLASS_ATTRIBUTE,
-    effective_times,
     split_price_class,
 )
 from raftalloc.core.model.cluster.operations import RetentionSuspended, TimeConfirmed
@@ -60,6 +60,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.fleet.cards import CardsWatched
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.rules import RULES_14
 from raftalloc.core.state.quotas.tree import DEFAULT
 
 BATCH_EVENTS_MAX: Final = 30_000
@@ -376,6 +377,9 @@ class Fold:
                 migrations = self.allocations.migrations
                 migrations.set_rules(event.version)
                 self.allocations.share(dict.fromkeys(migrations.originals, at_ms), self._resizes)
+                if event.version == RULES_14:  # Calls are priced differently from here on.
+                    boundaries = self.writer.boundaries
+                    boundaries.price_times = sorted({*boundaries.price_times, at_ms})
             case PricesSet():
                 self.writer.boundaries.price_times = effective_times(event)
             case QuotaSet():

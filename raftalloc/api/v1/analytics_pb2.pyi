@@ -1443,7 +1443,7 @@ Global___Saving: _TypeAlias = Saving  # noqa: Y015
 
 @_typing.final
 class PriceList(_message.Message):
-    """The prices of resources and API use."""
+    """The prices of resources and API use, as a history of entries."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1451,6 +1451,7 @@ class PriceList(_message.Message):
     TOKEN_RATES_FIELD_NUMBER: _builtins.int
     CURRENCY_FIELD_NUMBER: _builtins.int
     TIMEZONE_FIELD_NUMBER: _builtins.int
+    EARLIER_ZONES_FIELD_NUMBER: _builtins.int
     currency: _builtins.str
     """A label of up to 16 characters, such as `USD`."""
     timezone: _builtins.str
@@ -1461,7 +1462,11 @@ class PriceList(_message.Message):
 
     @_builtins.property
     def token_rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRate]:
-        """At most 5,000."""
+        """At most 10,000."""
+
+    @_builtins.property
+    def earlier_zones(self) -> _containers.RepeatedCompositeFieldContainer[Global___EarlierZone]:
+        """In a response, the zones before that one, oldest first."""
 
     def __init__(
         self,
@@ -1470,14 +1475,40 @@ class PriceList(_message.Message):
         token_rates: _abc.Iterable[Global___TokenRate] | None = ...,
         currency: _builtins.str = ...,
         timezone: _builtins.str = ...,
+        earlier_zones: _abc.Iterable[Global___EarlierZone] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "rates", b"rates", "timezone", b"timezone", "token_rates", b"token_rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "earlier_zones", b"earlier_zones", "rates", b"rates", "timezone", b"timezone", "token_rates", b"token_rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PriceList: _TypeAlias = PriceList  # noqa: Y015
+
+@_typing.final
+class EarlierZone(_message.Message):
+    """A billing time zone that another one replaces."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIMEZONE_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    timezone: _builtins.str
+    """Empty for UTC."""
+    until_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        timezone: _builtins.str = ...,
+        until_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["timezone", b"timezone", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EarlierZone: _TypeAlias = EarlierZone  # noqa: Y015
 
 @_typing.final
 class TokenRate(_message.Message):
@@ -1492,26 +1523,31 @@ class TokenRate(_message.Message):
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     IS_DATE_IMPLIED_FIELD_NUMBER: _builtins.int
+    IS_ENDED_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """The provider, as named in its rate limit."""
     dimension: _builtins.str
     """`input_tokens`, `output_tokens`, `cache_read_tokens`, `cache_write_tokens`,
     `cache_write_1h_tokens`, `tokens` or `requests`. `tokens` covers every token without a more
     specific price, and cannot be priced together with input or output tokens. `list`, with a
-    `source` and no price, covers the models that have no token prices.
+    `source` and no price, names imported prices. `discount` is the part of those that is not charged.
     """
     micros_per_million: _builtins.int
-    """The price of one million, in millionths of the currency unit."""
+    """The price of one million, in millionths of the currency unit. For a `discount`, millionths of
+    the list price, in steps of 1,000.
+    """
     model: _builtins.str
-    """The model. If empty, the price covers the models that have none of their own."""
+    """The model. If empty, the price covers what has neither a price of its model nor a list price."""
     effective_ms: _builtins.int
     """The time from which the price applies, or 0 for all time."""
     source: _builtins.str
-    """For an imported price, its `PROVIDER` or `PROVIDER:MODEL` in genai-prices. If all of a model's
-    prices have one, a call's own cost replaces them.
+    """For an imported price, its `PROVIDER` or `PROVIDER:MODEL` in genai-prices. A call's own cost
+    replaces it.
     """
     is_date_implied: _builtins.bool
-    """In `SetPrices`, marks a change that was made without a date. See `ImpliedDates`."""
+    """Marks a change that was made without a date. See `ImpliedDates`."""
+    is_ended: _builtins.bool
+    """Whether this entry has no price, and ends the earlier one."""
     def __init__(
         self,
         *,
@@ -1522,10 +1558,11 @@ class TokenRate(_message.Message):
         effective_ms: _builtins.int = ...,
         source: _builtins.str = ...,
         is_date_implied: _builtins.bool = ...,
+        is_ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dimension", b"dimension", "effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "is_ended", b"is_ended", "micros_per_million", b"micros_per_million", "model", b"model", "provider", b"provider", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1567,12 +1604,17 @@ Global___ImpliedDates: _TypeAlias = ImpliedDates  # noqa: Y015
 class GetPricesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    SUMMARIZE_IMPORTS_FIELD_NUMBER: _builtins.int
+    summarize_imports: _builtins.bool
+    """Whether to return one `list` entry for each import that is in force, in place of its prices."""
     def __init__(
         self,
+        *,
+        summarize_imports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["summarize_imports", b"summarize_imports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1586,11 +1628,17 @@ class GetPricesResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     IMPLIED_DATES_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
+    HAS_USAGE_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
     digest: _builtins.str
     """Identifies the list's content, for `SetPricesRequest.digest`."""
+    now_ms: _builtins.int
+    """The time from which a change without a date would apply."""
+    has_usage: _builtins.bool
+    """Whether the cluster may have usage to bill. If not, an edit need not keep a history."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -1604,11 +1652,13 @@ class GetPricesResponse(_message.Message):
         index: _builtins.int = ...,
         digest: _builtins.str = ...,
         implied_dates: Global___ImpliedDates | None = ...,
+        now_ms: _builtins.int = ...,
+        has_usage: _builtins.bool = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["implied_dates", b"implied_dates", "prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "implied_dates", b"implied_dates", "index", b"index", "prices", b"prices", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "has_usage", b"has_usage", "implied_dates", b"implied_dates", "index", b"index", "now_ms", b"now_ms", "prices", b"prices", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1649,16 +1699,22 @@ class SetPricesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `EditPricesResponse.notes`."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "notes", b"notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1680,32 +1736,40 @@ class PricePatch(_message.Message):
     DELETE_IMPORTED_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
     DAY_START_MS_FIELD_NUMBER: _builtins.int
+    EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
+    PRUNE_FIELD_NUMBER: _builtins.int
     currency: _builtins.str
-    """The new label. Unchanged if unset."""
+    """The new label. Unchanged if unset. Once usage has been billed, a change needs a past `effective_ms`."""
     timezone: _builtins.str
     """The new billing time zone. Unchanged if unset."""
     from_file: _builtins.bool
     """Whether the prices come from a file that is applied repeatedly. A dated price that is stored
-    already then replaces no later change, and the file's current prices apply from now if the list's differ.
+    already then replaces no later change. Each current price of the file applies from now if it differs from
+    the latest entry that has no date or that the file has too.
     """
     delete_imported: _builtins.bool
-    """Whether to delete every imported price."""
+    """Whether to end every import now."""
     day_start_ms: _builtins.int
     """If the patch's date was given without a time or zone, the start of that day in the billing zone.
     For a name that has a price at midnight UTC of that date, it then stands for that instant.
     """
+    effective_ms: _builtins.int
+    """The date of the new zone and currency, or 0 for now."""
+    prune: _builtins.bool
+    """Like `from_file`, but also ends every price and scheduled change that the patch omits, apart from imports."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedCompositeFieldContainer[_ledger_pb2.Rate]:
-        """The prices to set. One without a date applies from now if its usage has a price already, and
-        otherwise to all time. One with a past date replaces the later changes that had no date.
-        A new price without a date is refused if a past one in the patch replaces it, unless it is the first.
+        """The prices to set. One without a date applies from now, but a cluster's very first ones apply to all
+        time. One with a past date reprices the past, and replaces the later changes that had no date.
         """
 
     @_builtins.property
     def token_rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRate]: ...
     @_builtins.property
     def deleted_rates(self) -> _containers.RepeatedCompositeFieldContainer[_ledger_pb2.Rate]:
-        """The prices to delete, whatever their amounts. One without a date stands for every date."""
+        """The prices to end, whatever their amounts. One without a date ends now, with its scheduled changes.
+        One with a date removes the entry of that date, or else ends then. With `from_file`, any means `prune`.
+        """
 
     @_builtins.property
     def deleted_token_rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRate]: ...
@@ -1726,10 +1790,12 @@ class PricePatch(_message.Message):
         delete_imported: _builtins.bool = ...,
         imported: Global___PriceImport | None = ...,
         day_start_ms: _builtins.int = ...,
+        effective_ms: _builtins.int = ...,
+        prune: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_currency", b"_currency", "_timezone", b"_timezone", "currency", b"currency", "imported", b"imported", "timezone", b"timezone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_currency", b"_currency", "_timezone", b"_timezone", "currency", b"currency", "day_start_ms", b"day_start_ms", "delete_imported", b"delete_imported", "deleted_rates", b"deleted_rates", "deleted_token_rates", b"deleted_token_rates", "from_file", b"from_file", "imported", b"imported", "rates", b"rates", "timezone", b"timezone", "token_rates", b"token_rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_currency", b"_currency", "_timezone", b"_timezone", "currency", b"currency", "day_start_ms", b"day_start_ms", "delete_imported", b"delete_imported", "deleted_rates", b"deleted_rates", "deleted_token_rates", b"deleted_token_rates", "effective_ms", b"effective_ms", "from_file", b"from_file", "imported", b"imported", "prune", b"prune", "rates", b"rates", "timezone", b"timezone", "token_rates", b"token_rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__currency: _TypeAlias = _typing.Literal["currency"]  # noqa: Y015
     _WhichOneofArgType__currency: _TypeAlias = _typing.Literal["_currency", b"_currency"]  # noqa: Y015
@@ -1770,11 +1836,32 @@ class PriceImport(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PatternsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     LIMIT_FIELD_NUMBER: _builtins.int
     PROVIDER_FIELD_NUMBER: _builtins.int
     LENDERS_FIELD_NUMBER: _builtins.int
     TOKEN_RATES_FIELD_NUMBER: _builtins.int
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
+    PATTERNS_FIELD_NUMBER: _builtins.int
     limit: _builtins.str
     """Required. The rate limit whose calls are priced."""
     provider: _builtins.str
@@ -1791,6 +1878,12 @@ class PriceImport(_message.Message):
         `micros_per_million` are read.
         """
 
+    @_builtins.property
+    def patterns(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For up to 2,000 listed models, a Python regular expression of up to 4,000 characters that is found in
+        each of its names, in lower case. Those names share their prices.
+        """
+
     def __init__(
         self,
         *,
@@ -1799,10 +1892,11 @@ class PriceImport(_message.Message):
         lenders: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         token_rates: _abc.Iterable[Global___TokenRate] | None = ...,
         effective_ms: _builtins.int = ...,
+        patterns: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "lenders", b"lenders", "limit", b"limit", "provider", b"provider", "token_rates", b"token_rates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "lenders", b"lenders", "limit", b"limit", "patterns", b"patterns", "provider", b"provider", "token_rates", b"token_rates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1848,13 +1942,14 @@ class EditPricesResponse(_message.Message):
     KEPT_MODELS_FIELD_NUMBER: _builtins.int
     NEEDS_CALL_COSTS_FIELD_NUMBER: _builtins.int
     DAY_INSTANTS_MS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     needs_call_costs: _builtins.bool
     """Whether an import had too many prices to store, so that calls must carry their own cost."""
     @_builtins.property
     def prices(self) -> Global___PriceList:
-        """The list after the edit."""
+        """The list after the edit, as `summarize_imports` gives it."""
 
     @_builtins.property
     def replaced(self) -> Global___PriceList:
@@ -1868,6 +1963,12 @@ class EditPricesResponse(_message.Message):
     def day_instants_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The instants that `PricePatch.day_start_ms` stood for."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Remarks for the operator: the old and the new total of repriced bills, the earlier usage that stays
+        without a price, and the prices that cover less than they name.
+        """
+
     def __init__(
         self,
         *,
@@ -1877,10 +1978,11 @@ class EditPricesResponse(_message.Message):
         kept_models: _abc.Iterable[_builtins.str] | None = ...,
         needs_call_costs: _builtins.bool = ...,
         day_instants_ms: _abc.Iterable[_builtins.int] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["day_instants_ms", b"day_instants_ms", "index", b"index", "kept_models", b"kept_models", "needs_call_costs", b"needs_call_costs", "prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["day_instants_ms", b"day_instants_ms", "index", b"index", "kept_models", b"kept_models", "needs_call_costs", b"needs_call_costs", "notes", b"notes", "prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

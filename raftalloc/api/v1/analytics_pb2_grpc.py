@@ -129,7 +129,8 @@ class AnalyticsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPrices(self, request, context):
-        """Replaces the price list. Reports on past periods use it too, but budgets are not charged again.
+        """Puts a list in force, like a `PricePatch` with `prune`. The currency and the zone stay unless the
+        list names them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,8 +140,8 @@ class AnalyticsServicer(object):
         """Adds, changes or deletes prices, and keeps the others. The leader dates and merges the patch,
         so past bills change only as it asks, and concurrent edits keep each other's changes.
 
-        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full or imported prices
-        would get another currency.
+        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full, or for another
+        currency than that of imported prices or of billed usage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -51,13 +51,15 @@ class AnalyticsStub:
     GetPrices: _grpc.UnaryUnaryMultiCallable[_analytics_pb2.GetPricesRequest, _analytics_pb2.GetPricesResponse]
     """Returns the price list."""
     SetPrices: _grpc.UnaryUnaryMultiCallable[_analytics_pb2.SetPricesRequest, _analytics_pb2.SetPricesResponse]
-    """Replaces the price list. Reports on past periods use it too, but budgets are not charged again."""
+    """Puts a list in force, like a `PricePatch` with `prune`. The currency and the zone stay unless the
+    list names them.
+    """
     EditPrices: _grpc.UnaryUnaryMultiCallable[_analytics_pb2.EditPricesRequest, _analytics_pb2.EditPricesResponse]
     """Adds, changes or deletes prices, and keeps the others. The leader dates and merges the patch,
     so past bills change only as it asks, and concurrent edits keep each other's changes.
 
-    Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full or imported prices
-    would get another currency.
+    Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full, or for another
+    currency than that of imported prices or of billed usage.
     """
     ReportUse: _grpc.UnaryUnaryMultiCallable[_analytics_pb2.ReportUseRequest, _analytics_pb2.ReportUseResponse]
     """Records how much of an allocation its holder used.
@@ -83,13 +85,15 @@ class AnalyticsAsyncStub(AnalyticsStub):
     GetPrices: _aio.UnaryUnaryMultiCallable[_analytics_pb2.GetPricesRequest, _analytics_pb2.GetPricesResponse]  # type: ignore[assignment]
     """Returns the price list."""
     SetPrices: _aio.UnaryUnaryMultiCallable[_analytics_pb2.SetPricesRequest, _analytics_pb2.SetPricesResponse]  # type: ignore[assignment]
-    """Replaces the price list. Reports on past periods use it too, but budgets are not charged again."""
+    """Puts a list in force, like a `PricePatch` with `prune`. The currency and the zone stay unless the
+    list names them.
+    """
     EditPrices: _aio.UnaryUnaryMultiCallable[_analytics_pb2.EditPricesRequest, _analytics_pb2.EditPricesResponse]  # type: ignore[assignment]
     """Adds, changes or deletes prices, and keeps the others. The leader dates and merges the patch,
     so past bills change only as it asks, and concurrent edits keep each other's changes.
 
-    Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full or imported prices
-    would get another currency.
+    Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full, or for another
+    currency than that of imported prices or of billed usage.
     """
     ReportUse: _aio.UnaryUnaryMultiCallable[_analytics_pb2.ReportUseRequest, _analytics_pb2.ReportUseResponse]  # type: ignore[assignment]
     """Records how much of an allocation its holder used.
@@ -154,7 +158,9 @@ class AnalyticsServicer(metaclass=_abc_1.ABCMeta):
         request: _analytics_pb2.SetPricesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_analytics_pb2.SetPricesResponse, _abc.Awaitable[_analytics_pb2.SetPricesResponse]]:
-        """Replaces the price list. Reports on past periods use it too, but budgets are not charged again."""
+        """Puts a list in force, like a `PricePatch` with `prune`. The currency and the zone stay unless the
+        list names them.
+        """
 
     @_abc_1.abstractmethod
     def EditPrices(
@@ -165,8 +171,8 @@ class AnalyticsServicer(metaclass=_abc_1.ABCMeta):
         """Adds, changes or deletes prices, and keeps the others. The leader dates and merges the patch,
         so past bills change only as it asks, and concurrent edits keep each other's changes.
 
-        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full or imported prices
-        would get another currency.
+        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full, or for another
+        currency than that of imported prices or of billed usage.
         """
 
     @_abc_1.abstractmethod

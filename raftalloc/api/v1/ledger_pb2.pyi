@@ -91,6 +91,7 @@ class Rate(_message.Message):
     PICOS_PER_HOUR_FIELD_NUMBER: _builtins.int
     EFFECTIVE_MS_FIELD_NUMBER: _builtins.int
     IS_DATE_IMPLIED_FIELD_NUMBER: _builtins.int
+    IS_ENDED_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     node_class: _builtins.str
     """The `class` attribute of the nodes that the rate applies to. If empty, it applies to every
@@ -104,7 +105,9 @@ class Rate(_message.Message):
     effective_ms: _builtins.int
     """In a price list, the time from which the price applies, or 0 for all time."""
     is_date_implied: _builtins.bool
-    """In `SetPrices`, marks a change that was made without a date. See `ImpliedDates`."""
+    """Marks a change that was made without a date. See `ImpliedDates`."""
+    is_ended: _builtins.bool
+    """In a price list, whether this entry has no price, and ends the earlier one."""
     def __init__(
         self,
         *,
@@ -114,10 +117,11 @@ class Rate(_message.Message):
         picos_per_hour: _builtins.int = ...,
         effective_ms: _builtins.int = ...,
         is_date_implied: _builtins.bool = ...,
+        is_ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class", "picos_per_hour", b"picos_per_hour"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effective_ms", b"effective_ms", "is_date_implied", b"is_date_implied", "is_ended", b"is_ended", "kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class", "picos_per_hour", b"picos_per_hour"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

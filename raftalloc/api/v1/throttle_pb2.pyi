@@ -1880,9 +1880,11 @@ class CallPricing(_message.Message):
     MODEL_LISTS_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     TAKES_COMMITMENTS_FIELD_NUMBER: _builtins.int
+    REST_PROVIDER_FIELD_NUMBER: _builtins.int
+    OWN_DIMENSIONS_FIELD_NUMBER: _builtins.int
     list_provider: _builtins.str
-    """If the model's prices are imported, their provider in genai-prices. Calls should then carry
-    their own cost.
+    """If the model's token prices are all imported, their provider in genai-prices. Calls should then
+    carry their own cost.
     """
     list_model: _builtins.str
     """The listed model whose prices this one borrows, if any."""
@@ -1900,6 +1902,10 @@ class CallPricing(_message.Message):
     """An opaque name of the cluster, which tells apart two clusters with the same ID."""
     takes_commitments: _builtins.bool
     """Always true. A client of 0.13.0 sends `MeterReading.committed` only if it is."""
+    rest_provider: _builtins.str
+    """In place of `list_provider`, if the model also has prices of its own for `own_dimensions`. A call
+    should report those tokens in the plain fields of a `Bill`, and carry the cost of the rest.
+    """
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
         """The budgets that bind the holder, for use during an outage."""
@@ -1909,6 +1915,10 @@ class CallPricing(_message.Message):
         """The lists of allowed models that bind the holder, nearest first. The cluster checks
         `caller.model`. The client must check a call's other models, such as its fallbacks.
         """
+
+    @_builtins.property
+    def own_dimensions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The kinds of token for which the model has its own price, named as the fields of a `Bill`."""
 
     def __init__(
         self,
@@ -1923,10 +1933,12 @@ class CallPricing(_message.Message):
         model_lists: _abc.Iterable[Global___ModelList] | None = ...,
         cluster: _builtins.str = ...,
         takes_commitments: _builtins.bool = ...,
+        rest_provider: _builtins.str = ...,
+        own_dimensions: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "quota", b"quota", "requests_priced", b"requests_priced", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "own_dimensions", b"own_dimensions", "quota", b"quota", "requests_priced", b"requests_priced", "rest_provider", b"rest_provider", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

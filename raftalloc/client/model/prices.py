@@ -10,14 +10,20 @@ from raftalloc.client.model.rate_limits import BILLED_DIMENSIONS
 from raftalloc.client.model.usage import parse_rates
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
+from raftalloc.values.numbers import parse_percentage
 from raftalloc.values.prices import parse_token_price
 from raftalloc.values.quantities import Amount
+from raftalloc.values.text import quote, tidy
 
 Price = ledger_pb2.Rate | analytics_pb2.TokenRate
 TokenRates = Mapping[str, Mapping[str, Amount | Mapping[str, Amount]]]
 """Prices per million by provider, then optionally by model, then by dimension."""
 LIST: Final = "list"
 """The `TokenRate.dimension` that names the source of a provider's list prices."""
+DISCOUNT: Final = "discount"
+"""The `TokenRate.dimension` of a discount on those."""
+ENDED: Final = "ended"
+"""In a file, stands in place of a price from the date on which it ends."""
 FROM: Final = " from "
 """Joins an imported price and its source, as in `2.5 from openai`."""
 
@@ -28,9 +34,14 @@ def build_price_list(
     currency: str,
     effective_ms: int = 0,
     timezone: str = "",
+    discounts: Mapping[str, Amount] | None = None,
 ) -> analytics_pb2.PriceList:
     """Convert prices per unit-hour and per million tokens, or raise `InvalidRequest`."""
-    prices: list[Price] = [*parse_rates(rates), *parse_token_rates(token_rates)]
+    prices: list[Price] = [
+        *parse_rates(rates),
+        *parse_token_rates(token_rates),
+        *parse_discounts(discounts or {}),
+    ]
     for price in prices:
         price.effective_ms = effective_ms
     return to_price_list(prices, check_name(currency, field="currency", optional=True), timezone)
@@ -66,7 +77,7 @@ def to_price_patch(prices: analytics_pb2.PriceList) -> analytics_pb2.PricePatch:
 
 
 def add_deletion(patch: analytics_pb2.PricePatch, price: Price, effective_ms: int) -> None:
-    """Let a patch delete a name's price of one date, or with 0 those of every date."""
+    """Let a patch end a name's price at a date, or with 0 now."""
     deleted: Any = (
         patch.deleted_rates if isinstance(price, ledger_pb2.Rate) else patch.deleted_token_rates
     )
@@ -102,6 +113,30 @@ def parse_token_rates(rates: TokenRates) -> list[analytics_pb2.TokenRate]:
     ]
 
 
+def parse_discounts(discounts: Mapping[str, Amount]) -> list[analytics_pb2.TokenRate]:
+    """Convert percentages such as "15%" by provider, or raise `InvalidRequest`."""
+    example = 'such as {"openai": "15%"}'
+    if not isinstance(discounts, Mapping):
+        raise InvalidRequest("discounts", "must map providers to percentages", example)
+    rates = []
+    for provider, amount in discounts.items():
+        rate = analytics_pb2.TokenRate(
+            provider=check_name(provider, field="discounts"), dimension=DISCOUNT
+        )
+        field = f"discounts.{provider}"
+        text = tidy(str(amount))
+        if text == ENDED:
+            rate.is_ended = True
+        elif text.endswith("%") or text == "0":
+            rate.micros_per_million = 1_000 * parse_percentage(text, field=field)
+        else:  # 0.15 could mean 15%, or less than 1%.
+            raise InvalidRequest(
+                field, f"{quote(amount)} is not a percentage", "write it as in 15% or 12.5%"
+            )
+        rates.append(rate)
+    return rates
+
+
 def _parse_table(
     provider: str, model: str, prices: Mapping[str, object]
 ) -> Iterator[analytics_pb2.TokenRate]:
@@ -112,8 +147,9 @@ def _parse_table(
         elif isinstance(price, Mapping):
             remedy = 'put a model name that has a dot in quotes, such as "gpt-4.1"'
             raise InvalidRequest(f"{field}.{key}", "is a table, not a price", remedy)
-        elif key == LIST and not model:
+        elif key == LIST:
             yield analytics_pb2.TokenRate(
+                model=model,
                 provider=check_name(provider, field="token_rates"),
                 dimension=LIST,
                 source=check_name(str(price), field=f"{field}.{key}"),
@@ -125,5 +161,8 @@ def _parse_table(
                 provider=check_name(provider, field="token_rates"),
                 model=model,
                 dimension=parse_keyword(key, BILLED_DIMENSIONS, field=field),
-                micros_per_million=parse_token_price(amount, field=f"{field}.{key}"),
+                micros_per_million=0
+                if amount == ENDED
+                else parse_token_price(amount, field=f"{field}.{key}"),
+                is_ended=amount == ENDED,
             )

@@ -2,11 +2,13 @@
 
 from typing import TYPE_CHECKING
 
+from raftalloc.api.v1.analytics_pb2 import GetPricesRequest
 from raftalloc.values.times import is_bare_date, to_epoch_ms
 
 if TYPE_CHECKING:
     from raftalloc.client.stubs.generated import AnalyticsService
     from raftalloc.values.times import Timestamp
+    from raftalloc.values.zones import BillingZone
 
 
 async def resolve_billing_time(
@@ -23,5 +25,12 @@ async def resolve_billing_time(
         return at_ms
     from raftalloc.values.zones import day_start_ms  # Slow to import.
 
-    zone = zone or (await analytics.get_prices()).prices.timezone
-    return day_start_ms(value, zone, field=field, now_ms=now_ms)
+    return day_start_ms(
+        value, zone or await read_billing_zone(analytics), field=field, now_ms=now_ms
+    )
+
+
+async def read_billing_zone(analytics: AnalyticsService) -> BillingZone:
+    prices = (await analytics.get_prices(GetPricesRequest(summarize_imports=True))).prices
+    earlier = [(each.timezone, each.until_ms) for each in prices.earlier_zones]
+    return [*earlier, (prices.timezone, 0)]

@@ -562,7 +562,9 @@ class AnalyticsService(Service):
         *,
         timeout: float | None = None,
     ) -> analytics_pb2.SetPricesResponse:
-        """Replaces the price list. Reports on past periods use it too, but budgets are not charged again."""
+        """Puts a list in force, like a `PricePatch` with `prune`. The currency and the zone stay unless the
+        list names them.
+        """
         return await self._caller.write(
             self._method("SetPrices"),
             request,
@@ -579,8 +581,8 @@ class AnalyticsService(Service):
         """Adds, changes or deletes prices, and keeps the others. The leader dates and merges the patch,
         so past bills change only as it asks, and concurrent edits keep each other's changes.
 
-        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full or imported prices
-        would get another currency.
+        Errors: NOT_FOUND (UNKNOWN_PRICE), and INVALID_ARGUMENT if the list is full, or for another
+        currency than that of imported prices or of billed usage.
         """
         return await self._caller.write(
             self._method("EditPrices"),

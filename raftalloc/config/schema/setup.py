@@ -228,8 +228,9 @@ class Prices(Table):
     token_rates: NamedSettings = Field(
         default={}, description="Per million, by API, optional model and dimension."
     )
+    discounts: Settings = Field(default={}, description="Percentages off list prices, by API.")
     changes: NamedSettings = Field(
-        default={}, description="The rates and token_rates that apply from each date."
+        default={}, description="The rates, token_rates and discounts that apply from each date."
     )
 
 

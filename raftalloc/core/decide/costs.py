@@ -5,6 +5,7 @@ from hashlib import blake2b
 from raftalloc.core.decide.allocations import Decision, build_ended_event, find_owned_allocation
 from raftalloc.core.model import rejections
 from raftalloc.core.model.accounting.costs import PricesSet, ReportUse, SetPrices, UseReported
+from raftalloc.core.model.accounting.price_history import zone_at
 from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quotas.billing_calendar import CalendarSet, SetCalendar
@@ -29,13 +30,21 @@ def check_digest(state: State, command: SetPrices) -> Rejection | None:
 def set_prices(state: State, command: SetPrices) -> Decision:
     if conflict := check_digest(state, command):
         return conflict
-    yield PricesSet(command.prices, command.token_prices, command.currency, command.timezone)
+    yield PricesSet(
+        command.prices,
+        command.token_prices,
+        command.currency,
+        command.timezone,
+        command.earlier_zones,
+        has_layers=state.rules.layered_prices,
+        rules13_until_ms=state.prices.rules13_until_ms,
+    )
     return Outcome(DONE)
 
 
 def set_calendar(state: State, command: SetCalendar) -> Decision:
     """Ignore an outdated command, and one during a pause, when periods do not renew. The leader tries again."""
-    is_current = command.timezone == state.prices.timezone
+    is_current = command.timezone == zone_at(state.prices, state.now_ms)
     if state.rules.zoned_budgets and is_current and not state.recovery.paused_index:
         yield CalendarSet(command.timezone, command.changes_ms, command.offsets_ms)
     return Outcome(DONE)

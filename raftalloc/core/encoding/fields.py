@@ -25,7 +25,7 @@ from raftalloc.core.columnar.columns import (
 )
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.accounting.billing import MeterReading
-from raftalloc.core.model.accounting.costs import Price, TokenPrice
+from raftalloc.core.model.accounting.costs import EarlierZone, Price, TokenPrice
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
 from raftalloc.core.model.fleet.cards import CardFill, WithheldCard
 from raftalloc.core.model.nested import decode_nested, encode_nested
@@ -302,6 +302,7 @@ FIELD_TYPES: dict[Any, FieldType] = {
     MeterReading: _nested_type(MeterReading),
     tuple[Price, ...]: _nested_type(tuple[Price, ...]),
     tuple[TokenPrice, ...]: _nested_type(tuple[TokenPrice, ...]),
+    tuple[EarlierZone, ...]: _nested_type(tuple[EarlierZone, ...]),
     tuple[CardFill, ...]: _nested_type(tuple[CardFill, ...]),
     tuple[WithheldCard, ...]: _nested_type(tuple[WithheldCard, ...]),
     tuple[int, ...]: _nested_type(tuple[int, ...]),

@@ -7,6 +7,8 @@ release's schema, and fails on an omission.
 
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, PricesSet, SetPrices
+from raftalloc.core.model.accounting.price_history import effective_times
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
 
 if TYPE_CHECKING:
@@ -14,8 +16,18 @@ if TYPE_CHECKING:
 
 RULES_REMEDY: Final = "upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold"
 ADDED_COMMANDS: Final[tuple[type[Command], ...]] = ()
-ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {}
+ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
+    SetPrices: (
+        "prices.is_ended",
+        "token_prices.is_ended",
+        "token_prices.corrected_until_ms",
+        "token_prices.pattern",
+        "earlier_zones",
+    ),
+}
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
+_PREVIOUS_DATES_MAX: Final = 100
+_PREVIOUS_TOKEN_PRICES_MAX: Final = 5_000
 
 
 def required_rules(command: Command) -> int:
@@ -23,7 +35,23 @@ def required_rules(command: Command) -> int:
     is_new = isinstance(command, ADDED_COMMANDS) or any(
         is_set(command, path) for path in ADDED_FIELDS.get(type(command), ())
     )
+    if isinstance(command, SetPrices):
+        is_new = is_new or not _is_readable(command)
     return RULES_14 if is_new else PREVIOUS_RULES
+
+
+def _is_readable(command: SetPrices) -> bool:
+    """Check a price list against the limits of the previous release, whose reports would fail beyond them."""
+    tokens = command.token_prices
+    dates = effective_times(PricesSet(command.prices, tokens, ""))
+    names = {
+        (each.provider, each.model, each.dimension, each.effective_ms): None for each in tokens
+    }
+    has_new_dimension = any(
+        each.dimension == DISCOUNT or (each.dimension == LIST and each.model) for each in tokens
+    )
+    is_small = len(dates) <= _PREVIOUS_DATES_MAX and len(tokens) <= _PREVIOUS_TOKEN_PRICES_MAX
+    return is_small and len(names) == len(tokens) and not has_new_dimension
 
 
 def is_set(record: Any, path: str) -> bool:

@@ -5,7 +5,7 @@ about a request, so they get the lists with each token request and check its oth
 """
 
 from raftalloc.core import work
-from raftalloc.core.model.quotas.model_lists import ModelList, matches_any
+from raftalloc.core.model.quotas.model_lists import ModelList, matches_any, matches_any_rules13
 from raftalloc.core.model.rejections import MODEL_NOT_ALLOWED, Rejection
 from raftalloc.core.state.root import State
 
@@ -25,7 +25,8 @@ def find_lists(state: State, agent_type: str) -> list[ModelList]:
 def check_model(state: State, agent_type: str, model: str) -> Rejection | None:
     if not (model and state.quotas.model_lists):
         return None
+    matches = matches_any if state.rules.literal_model_names else matches_any_rules13
     for quota, patterns in find_lists(state, agent_type):
-        if not matches_any(model, work.counted(patterns, 5)):
+        if not matches(model, work.counted(patterns, 5)):
             return Rejection(MODEL_NOT_ALLOWED, "caller.model", f"{quota}: {', '.join(patterns)}")
     return None

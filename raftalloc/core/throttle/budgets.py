@@ -224,15 +224,15 @@ def _check_zero_limit(state: State, meter: CallsBilled) -> Rejection | None:
 
 def _check_priced(state: State, meter: CallsBilled, estimate: Vector) -> Rejection | None:
     """Reject a call that a cost budget would count as free for lack of a price."""
-    table = state.budgets.prices
+    table = state.budgets.prices.calls
+    prices, _, source, own = table.of_model(meter.name, meter.model)
     counts = dict(estimate)
-    if not table.source(meter.name, meter.model):
+    if not source:
         counts = {COSTED.get(dimension, dimension): count for dimension, count in estimate}
     elif any(dimension in COSTED for dimension in counts) and not any(
-        dimension in counts for dimension in TOKEN_DIMENSIONS
+        dimension in counts and dimension not in own for dimension in TOKEN_DIMENSIONS
     ):
         return None
-    prices = table.of_model(meter.name, meter.model)
     missing = [dimension for dimension in (INPUT, OUTPUT) if dimension not in prices]
     if not missing:
         return None

@@ -4,11 +4,12 @@ import functools
 import re
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 import genai_prices
 from genai_prices import data_snapshot, types
 
+from raftalloc.core.model.accounting.model_names import to_model_id
 from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.llm.billable import (
     IMAGE_STAND_IN,
@@ -60,11 +61,6 @@ _ONE_SEARCH_MODELS: Final = ("gemini-1", "gemini-2")
 # The library refuses to guess how media and cache reads overlap.
 _NO_CACHED_MEDIA: Final = {f"cache_{kind}_read_tokens": 0 for kind in _MEDIA}
 _AUDIO_TOKENS_PER_SECOND: Final = 32
-# These Bedrock ARNs and Google resource names end in a model ID.
-_RESOURCE_PREFIX: Final = re.compile(
-    r"^arn:[^/]+:(foundation-model|inference-profile)/"
-    r"|^(projects/[^/]+/locations/[^/]+/)?(publishers/[^/]+/)?models/"
-)
 _MINUTE_MS: Final = 60_000
 _PROVIDERS: Final = data_snapshot.get_snapshot().providers
 _clock: Final = SystemClock()
@@ -76,10 +72,12 @@ class ListPrices(NamedTuple):
     Attributes:
         provider: Its ID in genai-prices.
         by_model: The base price per million, by model and dimension.
+        patterns: For each of those models' IDs, the regular expression that its names match.
     """
 
     provider: str
     by_model: dict[str, dict[str, str]]
+    patterns: dict[str, str]
 
 
 def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPrices:
@@ -93,7 +91,7 @@ def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPric
         remedy = f"pass --provider with one of: {', '.join(each.id for each in _PROVIDERS)}"
         raise InvalidRequest("provider", f"{SOURCE} does not list {quote(provider_id)}", remedy)
     day = datetime.fromtimestamp(at_ms / 1000, UTC)
-    result = ListPrices(provider.id, {})
+    result = ListPrices(provider.id, {}, {})
     listed = (name for each in provider.models for name in (each.id, *_aliases(each.match)))
     for name in dict.fromkeys(models or listed):
         model = _find_model(provider, name)
@@ -101,6 +99,8 @@ def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPric
         # The peak rate, so that a budget errs on the safe side.
         if hourly and (prices := max(map(_convert, hourly), key=lambda each: sum(each.values()))):
             result.by_model[name] = {key: f"{price:f}" for key, price in prices.items()}
+            assert model is not None
+            result.patterns[model.id] = _to_pattern(model.match)
         elif models:
             problem = f"{SOURCE} has no token price for {quote(name)} at {provider.id}"
             remedy = "borrow a listed model's with NAME=MODEL, or use `raftalloc price set --model`"
@@ -225,7 +225,7 @@ class _Rates:
 
 
 def _find_model(provider: types.Provider, name: str) -> types.ModelInfo | None:
-    return provider.find_model(_RESOURCE_PREFIX.sub("", name.lower()), all_providers=_PROVIDERS)
+    return provider.find_model(to_model_id(name), all_providers=_PROVIDERS)
 
 
 @functools.lru_cache(1_024)
@@ -284,6 +284,27 @@ def _aliases(match: object) -> Iterator[str]:
     elif isinstance(match, types.ClauseOr):
         for clause in match.or_:
             yield from _aliases(clause)
+
+
+def _to_pattern(match: types.MatchLogic) -> str:
+    """Return a regular expression that is found in exactly the lower-case names that a clause matches."""
+    match match:
+        case types.ClauseEquals():
+            return f"^{re.escape(match.equals.lower())}$"
+        case types.ClauseStartsWith():
+            return f"^{re.escape(match.starts_with.lower())}"
+        case types.ClauseEndsWith():
+            return f"{re.escape(match.ends_with.lower())}$"
+        case types.ClauseContains():
+            return re.escape(match.contains.lower())
+        case types.ClauseRegex():
+            return f"(?:{match.regex})"
+        case types.ClauseOr():
+            return "|".join(map(_to_pattern, match.or_))
+        case types.ClauseAnd():
+            return "^" + "".join(f"(?=.*(?:{_to_pattern(each)}))" for each in match.and_)
+        case _:
+            assert_never(match)
 
 
 def _convert(prices: types.ModelPrice) -> dict[str, Decimal]:

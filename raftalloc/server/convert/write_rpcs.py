@@ -157,7 +157,6 @@ _ROWS: Final = (
     WriteRpc(
         reservations_pb2.TriggerRequest, reservations.parse_trigger, reservations.trigger_response
     ),
-    WriteRpc(analytics_pb2.SetPricesRequest, costs.parse_set_prices),
     WriteRpc(analytics_pb2.ReportUseRequest, costs.parse_report_use),
     WriteRpc(pools_pb2.SetPoolRequest, pools.parse_set_pool, pools.set_pool_response),
     WriteRpc(pools_pb2.DeletePoolRequest, pools.parse_delete_pool),

@@ -13,17 +13,14 @@ from raftalloc.analytics.analysis.history import UNKNOWN_LEVEL, View
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core import work
-from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.scheduler.model_choices import known_models
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import costs
 from raftalloc.server.convert.reports import parse_groupings
-from raftalloc.server.edits.in_flight import PRICES
-from raftalloc.server.edits.prices import check_price_patch, mark_implied_dates, resolve_prices
+from raftalloc.server.servicers.prices import PricesServicer
 from raftalloc.server.servicers.spending import budget_balances
 from raftalloc.server.status import rejection_to_error
 from raftalloc.values.kinds import check_registered
@@ -39,16 +36,13 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
 
 
-class AnalyticsServicer:
+class AnalyticsServicer(PricesServicer):
     """See protos/raftalloc/api/v1/analytics.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(
         self, *, engine: Engine, writer: Writer, clock: ClusterClock, rollups: RollupReads
     ) -> None:
-        self._engine = engine
-        self._writer = writer
-        self._clock = clock
-        self._rollups = rollups
+        super().__init__(engine=engine, writer=writer, clock=clock, rollups=rollups)
         writer.add_handlers(self, "Analytics")
 
     async def Trends(
@@ -105,7 +99,7 @@ class AnalyticsServicer:
             call,
             _limits(state, view),
             budgets,
-            costs.prices_to_proto(state.prices).SerializeToString(),
+            costs.pack_prices(state.prices),
         )
 
     async def Cost(
@@ -122,47 +116,8 @@ class AnalyticsServicer:
         ):
             raise InvalidRequest("month", "cannot be combined with a start or an end", "omit them")
         _check_selection(request)
-        prices = costs.prices_to_proto(self._engine.state.prices).SerializeToString()
+        prices = costs.pack_prices(self._engine.state.prices)
         return await self._analyze("cost", request, analytics_pb2.CostResponse, call, prices)
-
-    async def GetPrices(
-        self, request: analytics_pb2.GetPricesRequest, call: Call
-    ) -> analytics_pb2.GetPricesResponse:
-        """Return the price list."""
-        return self._read_prices()
-
-    def _read_prices(self) -> analytics_pb2.GetPricesResponse:
-        prices = costs.prices_to_proto(self._engine.state.prices)
-        digest = digest_prices(self._engine.state.prices)
-        return analytics_pb2.GetPricesResponse(
-            prices=prices,
-            index=self._engine.index,
-            digest=digest,
-            implied_dates=costs.implied_dates_to_proto(self._engine.state.prices),
-        )
-
-    async def EditPrices(
-        self, request: analytics_pb2.EditPricesRequest, call: Call
-    ) -> analytics_pb2.EditPricesResponse:
-        """Date a patch, merge it with the price list, and store the result."""
-        check_price_patch(request.patch)
-        response = analytics_pb2.EditPricesResponse()
-
-        def resolve() -> analytics_pb2.SetPricesRequest:
-            stored = self._read_prices()
-            # A change applies after all usage that is recorded.
-            now_ms = max(self._engine.state.now_ms + 1, self._clock.now_ms())
-            models = known_models(self._engine.state)
-            response.CopyFrom(
-                resolve_prices(request.patch, mark_implied_dates(stored), now_ms, models)
-            )
-            return analytics_pb2.SetPricesRequest(prices=response.prices, digest=stored.digest)
-
-        outcome = await self._writer.edit(request, PRICES, resolve, call)
-        if outcome.replayed:
-            response = analytics_pb2.EditPricesResponse(prices=self._read_prices().prices)
-        response.index = outcome.index
-        return response
 
     async def _analyze[Response: Message](
         self, name: str, request: Any, response_type: type[Response], call: Call, *inputs: object

@@ -22,7 +22,7 @@ from raftalloc.core.model.rejections import BUDGET_EXCEEDED
 from raftalloc.core.query.budget_figures import budget_figures, one_off_rate
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError
-from raftalloc.server.convert.costs import prices_to_proto
+from raftalloc.server.convert.costs import pack_prices
 from raftalloc.server.convert.quotas import set_figures
 from raftalloc.service.reads.past_states import ReaderError
 from raftalloc.telemetry.bill_metrics import BillSample
@@ -164,7 +164,7 @@ class SpendingMonitor:
     def serialized_prices(self) -> bytes:
         prices = self._engine.state.prices
         if prices is not self._prices[0]:
-            self._prices = prices, prices_to_proto(prices).SerializeToString()
+            self._prices = prices, pack_prices(prices)
         return self._prices[1]
 
     @property

@@ -9,6 +9,7 @@ from raftalloc.core.query import views
 from raftalloc.core.scheduler.model_choices import known_models
 from raftalloc.server import validation
 from raftalloc.server.convert import responses
+from raftalloc.server.convert.costs import billing_zone
 from raftalloc.server.convert.reports import check_report
 from raftalloc.server.convert.rollups import parse_query
 from raftalloc.service.fsm.retention import first_index_since
@@ -61,10 +62,10 @@ class UsageServicer:
     ) -> ledger_pb2.ReportResponse:
         """Report usage and cost over a period."""
         check_report(request)
-        request.timezone = request.timezone or self._engine.state.prices.timezone
         for rate in request.rates:
             check_registered(rate.kind, self._engine.state.kinds.names, f"rates.{rate.kind}")
-        data = await self._rollups.run(call, "report", request.SerializeToString())
+        zone = request.timezone or billing_zone(self._engine.state.prices)
+        data = await self._rollups.run(call, "report", request.SerializeToString(), zone)
         response = ledger_pb2.ReportResponse.FromString(data)
         folded = self._rollups.index
         response.from_index = min(folded, await self._index_at(response.from_ms))

@@ -12,6 +12,7 @@ from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
+from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import (
     ApplyQuotas,
@@ -110,11 +111,15 @@ class Writer:
         return rpc.to_response(request, outcome, self._engine.state)
 
     async def edit(
-        self, request: Edit, subject: Subject, resolve: Callable[[], Message], call: Call
+        self,
+        request: Edit,
+        subject: Subject,
+        resolve: Callable[[], Message | SetPrices],
+        call: Call,
     ) -> Outcome:
         """Apply a patch once, and return the outcome of its first attempt. Raises Rejected.
 
-        `resolve` merges the patch with the current state into a request of `WRITE_RPCS`. The state
+        `resolve` merges the patch with the current state into a request of `WRITE_RPCS`, or a price list. The state
         machine would store a conflict as the caller's outcome, so conflicts are avoided here.
         """
         idempotency = edit_idempotency(call.principal, request)
@@ -129,7 +134,10 @@ class Writer:
                 return self._repeat(outcome, call)
             version = read_version(self._engine.state, subject)
             # This can wait for the rollups, so the object may change meanwhile.
-            command = await self._build_command(resolve(), call)
+            merged = resolve()
+            command = (
+                merged if isinstance(merged, SetPrices) else await self._build_command(merged, call)
+            )
             if (
                 self._in_flight.find(subject)
                 or read_version(self._engine.state, subject) != version

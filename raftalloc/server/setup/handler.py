@@ -58,8 +58,6 @@ class Context:
     delegated: tuple[str, ...] = ()
     """The quotas below which the caller manages quotas, if it is confined to any."""
     now_ms: int = 0
-    gpu_models: Sequence[str] = ()
-    """The fleet's GPU models, if the file has prices."""
     manages_access: bool = True
     may_exist: bool = False
     """Whether the file may be for an existing cluster that has not been read, as when a replica starts."""

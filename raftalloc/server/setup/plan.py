@@ -8,7 +8,6 @@ and rate limits below its own quota.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -108,9 +107,6 @@ class Plan:
                 self._skip_quotas_of_bindings()
         if "reservations" in self._wanted:
             context.now_ms = (await client.admin.status()).clock_ms
-        if "prices" in self._wanted:
-            with suppress(Forbidden):  # Only the preview needs them.
-                context.gpu_models = (await client.usage.utilization()).gpu_models
         for handler in (each for each in self._handlers if each.section in self._needed):
             before = context.current[handler.section] = await handler.read(client)
             after = self._resolve(handler)

@@ -9,6 +9,7 @@ from raftalloc.analytics.analysis import (
     efficiency,
     forecast,
     invoices,
+    price_edits,
     spending,
     trends,
 )
@@ -16,7 +17,9 @@ from raftalloc.analytics.analysis.history import View, locate_quota
 from raftalloc.analytics.analysis.past_spending import read_spending
 from raftalloc.analytics.analysis.projection import BudgetBalance
 from raftalloc.api.v1 import analytics_pb2
-from raftalloc.server.convert.costs import parse_price_list
+from raftalloc.core.model.accounting.price_history import zone_at
+from raftalloc.core.model.accounting.pricing import PriceTable
+from raftalloc.server.convert.costs import billing_zone, unpack_prices
 from raftalloc.values.zones import list_days, month_bounds, month_name
 
 if TYPE_CHECKING:
@@ -47,13 +50,13 @@ def recent_calls(reader: Reader, *inputs: Any) -> object:
 
 
 def past_spending(reader: Reader, price_list: bytes, *inputs: Any) -> object:
-    return read_spending(reader, _prices(price_list), *inputs)
+    return read_spending(reader, unpack_prices(price_list), *inputs)
 
 
 def bills(reader: Reader, price_list: bytes) -> object:
     """Return the fields of a `BillSample` for each line of this month's bill and the last one's."""
-    prices = _prices(price_list)
-    zone = prices.timezone or "UTC"
+    prices = unpack_prices(price_list)
+    zone = billing_zone(prices)
     samples = []
     for month in ("last", "this"):
         from_ms, until_ms = month_bounds(month, zone, reader.now_ms)
@@ -64,12 +67,19 @@ def bills(reader: Reader, price_list: bytes) -> object:
     return samples
 
 
-def _prices(data: bytes) -> PricesSet:
-    return parse_price_list(analytics_pb2.PriceList.FromString(data))
+def totals(reader: Reader, from_ms: int, *price_lists: bytes) -> object:
+    return [price_edits.total_since(reader, from_ms, unpack_prices(each)) for each in price_lists]
+
+
+def unbilled(reader: Reader, from_ms: int, changed_ms: int, price_list: bytes) -> object:
+    """Compare the prices before a change with those after all of its entries."""
+    prices = unpack_prices(price_list)
+    old, new = (PriceTable(prices, changed_ms + shift) for shift in (-1, 1))
+    return price_edits.find_unbilled(reader, from_ms, old, new)
 
 
 def _budgets(budgets: Sequence[Any], prices: bytes) -> tuple[list[BudgetBalance], PricesSet]:
-    return [BudgetBalance(*each) for each in budgets], _prices(prices)
+    return [BudgetBalance(*each) for each in budgets], unpack_prices(prices)
 
 
 def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequence[Any]) -> Message:
@@ -90,7 +100,7 @@ def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequen
             return forecast.analyze(reader, view, request, capacities, *_budgets(budgets, prices))
         case "cost":
             return _price(
-                reader, view, analytics_pb2.CostRequest.FromString(data), _prices(*inputs)
+                reader, view, analytics_pb2.CostRequest.FromString(data), unpack_prices(*inputs)
             )
         case _:
             raise AssertionError(name)
@@ -100,9 +110,11 @@ def _price(
     reader: Reader, view: View, request: analytics_pb2.CostRequest, prices: PricesSet
 ) -> analytics_pb2.CostResponse:
     """Resolve the month and days here, because they depend on the host's time zone database."""
-    zone = request.timezone = request.timezone or prices.timezone or "UTC"
+    zone = request.timezone or billing_zone(prices)
     if request.month:
         request.from_ms, request.until_ms = month_bounds(request.month, zone, reader.now_ms)
+    last_ms = min(request.until_ms - 1, reader.now_ms) if request.until_ms else reader.now_ms
+    request.timezone = request.timezone or zone_at(prices, last_ms) or "UTC"
     if request.line_step_ms:
         return invoices.itemize(reader, view, request, prices)
     return cost.analyze(reader, view, request, prices, list_days=partial(list_days, zone))

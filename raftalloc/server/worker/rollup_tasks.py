@@ -20,8 +20,10 @@ from raftalloc.server.worker.analysis_tasks import (
     past_spending,
     patterns,
     recent_calls,
+    totals,
+    unbilled,
 )
-from raftalloc.values.zones import list_days
+from raftalloc.values.zones import Zone, list_days
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -39,7 +41,7 @@ def _rollups(reader: Reader, request: bytes) -> bytes:
     return result_to_proto(reader.query(query)).SerializeToString()
 
 
-def _report(reader: Reader, data: bytes) -> bytes:
+def _report(reader: Reader, data: bytes, zone: Zone) -> bytes:
     request = ledger_pb2.ReportRequest.FromString(data)
     report = build_report(
         reader,
@@ -49,7 +51,7 @@ def _report(reader: Reader, data: bytes) -> bytes:
         level=reports.team_level(request),
         rates=reports.parse_rates(request),
         then_by=request.then_by,
-        list_days=partial(list_days, request.timezone),
+        list_days=partial(list_days, zone),
     )
     return reports.report_to_proto(report).SerializeToString()
 
@@ -74,4 +76,6 @@ TASKS: Final[Mapping[str, Callable[..., object]]] = {
     "recent_calls": recent_calls,
     "bills": bills,
     "spending": past_spending,
+    "totals": totals,
+    "unbilled": unbilled,
 }

@@ -1,6 +1,5 @@
 """`raftalloc price`: the price list that `raftalloc analyze cost` and cost budgets use."""
 
-import shlex
 from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -14,10 +13,13 @@ from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.prices import (
+    DISCOUNT,
+    ENDED,
     Price,
     add_deletion,
     all_prices,
     build_price_list,
+    parse_discounts,
     parse_token_rates,
     price_amount,
     price_key,
@@ -50,6 +52,7 @@ Effective = Annotated[
 ]
 
 _EXAMPLE: Final = "for example: cpu=0.04 gpu:a100=3.5 openai:input_tokens=2.5"
+_UNITS: Final = {LIST: "call", DISCOUNT: "call"}
 
 app = typer.Typer(no_args_is_help=True, help="Manage the prices of resources and API tokens.")
 
@@ -79,24 +82,36 @@ def set_prices(
             metavar="ZONE", help="Time zone of bills and calendar budgets, such as Europe/Berlin."
         ),
     ] = "",
+    discount: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="LIMIT=PERCENT",
+            help="Lower a rate limit's list prices, as in openai=15%. 0% ends that. Repeatable.",
+        ),
+    ] = None,
     model: Model = "",
     effective: Effective = "",
 ) -> None:
     """Add or change prices, keeping the others.
 
-    A changed price applies from now, and the first price for some usage also
-    prices its past. To correct a mistyped price, give a past --effective date.
+    A change applies from now, but a cluster's very first prices also cover its
+    past. To correct past bills, give a past --effective date.
     """
-    if not (words or timezone) and rates is None and currency is None:
+    if discount and model and not words:
+        raise InvalidRequest(
+            "model", "does not apply to a discount", "omit it, or set the model's own prices"
+        )
+    if not (words or timezone or discount) and rates is None and currency is None:
         raise InvalidRequest("NAME=PRICE", "is missing", _EXAMPLE)
     given: dict[tuple[str, ...], Price] = {}
-    for word in words or ():
-        name, sign, amount = word.rpartition("=")
-        if not sign:
-            raise InvalidRequest("NAME=PRICE", f"{quote(word)} has no price", _EXAMPLE)
-        price = _parse(name, amount, model)
+    for price in (
+        *(_parse_word(each, model) for each in words or ()),
+        *map(_parse_discount, discount or ()),
+    ):
         if price_key(price) in given:
-            raise InvalidRequest(name, "is specified twice", "specify each price once")
+            raise InvalidRequest(
+                _format_name(price), "is specified twice", "specify each price once"
+            )
         given[price_key(price)] = price
     listed = read_rates(rates) if rates else analytics_pb2.PriceList()
     if currency is None and listed.currency:
@@ -112,28 +127,18 @@ def set_prices(
     if currency is not None:
         patch.currency = currency
     response = _edit(connection, patch, effective, effective_ms)
-    _show(connection, response.prices, list(added.values()), all_prices(response.replaced))
-    _print_effective(connection, response, effective_ms)
-    _warn_about_currency(response.replaced.currency, response.prices.currency)
+    _show(connection, response.prices, all_prices(response.replaced))
+    _print_outcome(connection, response, effective_ms)
 
 
 def _edit(
     connection: Connection, patch: analytics_pb2.PricePatch, effective: str, effective_ms: int
 ) -> analytics_pb2.EditPricesResponse:
+    patch.effective_ms = effective_ms
     if effective and is_bare_date(effective):
         patch.day_start_ms = effective_ms
     request = analytics_pb2.EditPricesRequest(patch=patch)
     return connection.call(lambda client: client.analytics.edit_prices(request))
-
-
-def _warn_about_currency(before: str, after: str) -> None:
-    if before and before.casefold() != after.casefold():
-        output.print_line(
-            f"warning: no price, budget or past bill is converted from {before}; reports and "
-            "exports show the new currency for closed months too",
-            note=f"to undo, run `raftalloc price set --currency {shlex.quote(before)}`",
-            error=True,
-        )
 
 
 @app.command("import")
@@ -155,8 +160,8 @@ def import_prices(
 ) -> None:
     """Bill calls at the provider's list prices in USD, from genai-prices. Works offline.
 
-    A changed price applies from now. A price that you set is kept, unless you
-    name its model.
+    A changed price applies from now. A price that you set for a model still
+    wins, unless you name that model.
     """
     with needs_extra("raftalloc price import", "llm", "genai_prices"):
         from raftalloc.integrations.llm import list_prices as source
@@ -171,6 +176,7 @@ def import_prices(
         lenders=lenders,
         token_rates=build_price_list({}, {limit: by_model}, "").token_rates,
         effective_ms=effective_ms,
+        patterns=found.patterns,
     )
     response = _edit(
         connection, analytics_pb2.PricePatch(imported=imported), effective, effective_ms
@@ -189,7 +195,7 @@ def import_prices(
             )
 
     connection.show(response.prices, print_text)
-    _print_effective(connection, response, effective_ms)
+    _print_outcome(connection, response, effective_ms)
 
 
 @app.command("delete")
@@ -201,34 +207,31 @@ def delete_prices(
     ] = None,
     model: Model = "",
     effective: Effective = "",
-    imported: Annotated[
-        bool, typer.Option("--imported", help="Delete every imported price, of every date.")
-    ] = False,
+    imported: Annotated[bool, typer.Option("--imported", help="End every import.")] = False,
 ) -> None:
-    """Delete prices, of every date unless --effective names one. Past usage loses them too."""
+    """End prices from now. Past bills keep them.
+
+    With --effective, remove the entry of that date, such as a scheduled rise.
+    If there is none, the price ends on that date.
+    """
     if not names and (model or effective or not imported):
         raise InvalidRequest("NAME", "is missing", "name a price, or pass only --imported")
-    prices = [_parse(name, "0", model) for name in names or ()]
+    prices = [_parse_name(name, model) for name in names or ()]
     effective_ms = _parse_effective(connection, effective)
     patch = analytics_pb2.PricePatch(delete_imported=imported)
     for price in prices:
         add_deletion(patch, price, effective_ms)
     response = _edit(connection, patch, effective, effective_ms)
-    _show(connection, response.prices, only=[])
-    _print_effective(connection, response, effective_ms)
-    if min(response.day_instants_ms, default=effective_ms) <= SystemClock().wall_ms():
-        output.print_line(
-            "warning: past usage loses the deleted prices too, so its bills change",
-            note="it now has the earlier or more general price, or none",
-            error=True,
-        )
+    _show(connection, response.prices, all_prices(response.replaced) if effective else ())
+    _print_outcome(connection, response, effective_ms)
 
 
 @app.command("list")
 @read_command
 def list_prices(connection: Connection) -> None:
-    """List the prices of resources and API tokens."""
-    _show(connection, connection.call(lambda client: client.analytics.get_prices()).prices)
+    """List the history of prices and discounts. An import is one row."""
+    request = analytics_pb2.GetPricesRequest(summarize_imports=True)
+    _show(connection, connection.call(lambda client: client.analytics.get_prices(request)).prices)
 
 
 def _parse_lender(word: str) -> tuple[str, str]:
@@ -245,18 +248,43 @@ def _parse_effective(connection: Connection, text: str, zone: str = "") -> int:
     )
 
 
-def _print_effective(
+def _print_outcome(
     connection: Connection, response: analytics_pb2.EditPricesResponse, effective_ms: int
 ) -> None:
     if effective_ms and not connection.as_json:
         instants = " and ".join(map(format_utc, response.day_instants_ms or [effective_ms]))
         output.print_line(f"Effective time: {instants}.")
+    for note in response.notes:
+        output.print_line(f"warning: {note}", error=True)
+
+
+def _parse_word(word: str, model: str) -> Price:
+    name, sign, amount = word.rpartition("=")
+    if not sign:
+        raise InvalidRequest("NAME=PRICE", f"{quote(word)} has no price", _EXAMPLE)
+    if name.endswith(f":{DISCOUNT}"):
+        raise InvalidRequest(name, "is not a price", "use --discount, as in --discount openai=15%")
+    return _parse(name, amount, model)
+
+
+def _parse_discount(word: str) -> Price:
+    limit, sign, amount = word.rpartition("=")
+    if not sign:
+        raise InvalidRequest(
+            "discount", f"{quote(word)} names no limit", "for example: --discount openai=15%"
+        )
+    return parse_discounts({limit: amount})[0]
+
+
+def _parse_name(name: str, model: str) -> Price:
+    provider, _, dimension = name.rpartition(":")
+    if provider and dimension in (LIST, DISCOUNT):
+        return analytics_pb2.TokenRate(provider=provider, dimension=dimension, model=model)
+    return _parse(name, "0", model)
 
 
 def _parse(name: str, amount: str, model: str) -> Price:
     provider, _, dimension = name.rpartition(":")
-    if provider and dimension == LIST and amount == "0" and not model:
-        return analytics_pb2.TokenRate(provider=provider, dimension=LIST)
     if provider and find_keyword(dimension, BILLED_DIMENSIONS):
         (rate,) = parse_token_rates({provider: {dimension: amount}})
         rate.model = check_name(model, field="model", optional=True)
@@ -277,16 +305,8 @@ def _parse(name: str, amount: str, model: str) -> Price:
 def _show(
     connection: Connection,
     prices: analytics_pb2.PriceList,
-    only: list[Price] | None = None,
     replaced: Sequence[Price] = (),
 ) -> None:
-    """Print the list. With `only`, imported prices are left out unless they are of those models."""
-    changed = {price_key(each)[:2] for each in only or ()}
-    token_rates = [
-        each
-        for each in prices.token_rates
-        if only is None or not each.source or price_key(each)[:2] in changed
-    ]
     rows = [
         (
             _format_name(each),
@@ -301,12 +321,12 @@ def _show(
         (
             _format_name(each),
             _format_amount(each),
-            "call" if each.dimension == LIST else "million",
+            _UNITS.get(each.dimension, "million"),
             each.model,
             _format_date(each),
             each.source,
         )
-        for each in token_rates
+        for each in prices.token_rates
     ]
 
     def print_text() -> None:
@@ -315,14 +335,16 @@ def _show(
             shown = [any(cells) for cells in zip(*rows, strict=True)]
             titles, *cells = (list(compress(row, shown)) for row in (columns, *rows))
             output.print_table(output.table("", titles, cells, ("IMPORTED",)))
-        elif not prices.token_rates:
+        else:
             output.print_line("No prices are set.", note=_EXAMPLE)
         for price in replaced:
             output.print_line(f"Replaced {_describe(price)}.")
-        if hidden := len(prices.token_rates) - len(token_rates):
-            output.print_line(f"`raftalloc price list` also shows {hidden:,} imported prices.")
-        if prices.timezone:
-            output.print_line(f"Billing time zone: {prices.timezone}.")
+        for zone in prices.earlier_zones:
+            output.print_line(
+                f"Billing time zone until {format_utc(zone.until_ms)}: {zone.timezone or 'UTC'}."
+            )
+        if prices.timezone or prices.earlier_zones:
+            output.print_line(f"Billing time zone: {prices.timezone or 'UTC'}.")
 
     connection.show(prices, print_text)
 
@@ -341,8 +363,13 @@ def _format_name(price: Price) -> str:
 
 
 def _format_amount(price: Price) -> str:
-    if isinstance(price, analytics_pb2.TokenRate) and price.dimension == LIST:
+    dimension = price.dimension if isinstance(price, analytics_pb2.TokenRate) else ""
+    if price.is_ended:
+        return ENDED
+    if dimension == LIST:
         return ""
+    if dimension == DISCOUNT:
+        return f"{(100 * price_amount(price)).normalize():f}%"
     return f"{price_amount(price).normalize():f}"
 
 

@@ -20,6 +20,7 @@ from raftalloc.cli.month_options import MonthOptions
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.client.model import price_tables
 from raftalloc.client.model.usage import UsageReport, build_report_request, group_names
+from raftalloc.client.stubs.billing_days import read_billing_zone
 from raftalloc.config.document import Document
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
@@ -142,7 +143,7 @@ def report(
         )
         request.timezone = calendar.timezone or prices.timezone
         if calendar.month:
-            zone = request.timezone or (await client.analytics.get_prices()).prices.timezone
+            zone = request.timezone or await read_billing_zone(client.analytics)
             request.from_ms, end_ms = month_bounds(calendar.month, zone, now_ms)
             request.until_ms = end_ms if end_ms <= now_ms else 0
         await _check_custom_kinds(client, prices, rates)
@@ -191,7 +192,7 @@ def _read_resource_rates(path: Path) -> analytics_pb2.PriceList:
         output.print_line(
             f"warning: this report does not use the token prices in {path}", note=note, error=True
         )
-    if any(each.effective_ms for each in prices.rates):
+    if any(each.effective_ms or each.is_ended for each in prices.rates):
         remedy = "store them with `raftalloc price set --rates`, and use `raftalloc analyze cost`"
         raise InvalidRequest("rates", f"this report cannot use the dated prices in {path}", remedy)
     return prices

@@ -8,20 +8,11 @@ from functools import cached_property
 from typing import Final
 
 from raftalloc.core import work
-from raftalloc.core.model.accounting.billing import (
-    BILLED_DIMENSIONS,
-    CACHE_DIMENSIONS,
-    CACHE_WRITE,
-    CACHE_WRITE_1H,
-    COST_NANOS,
-    COSTED,
-    INPUT,
-    OUTPUT,
-    TOKEN_DIMENSIONS,
-)
-from raftalloc.core.model.accounting.costs import LIST, LIST_CURRENCIES, PricesSet
+from raftalloc.core.model.accounting.call_prices import CallPrices
+from raftalloc.core.model.accounting.call_prices_rules13 import Rules13CallPrices
+from raftalloc.core.model.accounting.costs import LIST_CURRENCIES, PricesSet
+from raftalloc.core.model.accounting.price_history import effective_times, in_force
 from raftalloc.core.model.quantities import GPU, Vector, base_kind, unit_scale
-from raftalloc.core.model.quotas.periods import TOKENS
 from raftalloc.core.model.resources.gpu_models import covers
 from raftalloc.core.model.throttling.throttle import REQUESTS
 
@@ -34,14 +25,9 @@ SCALED_PER_PICO: Final = COMMON_SCALE * 3_600_000
 Key = tuple[str, str]
 """(resource kind, node class)."""
 
-_COVERED_BY: Final = dict.fromkeys(TOKEN_DIMENSIONS, (TOKENS,)) | {
-    CACHE_WRITE_1H: (CACHE_WRITE, TOKENS)
-}
 _SEPARATOR: Final = "\x1f"
 """Names cannot contain control characters."""
 _MATCHES_MAX: Final = 10_000
-OWN_COST: Final = {**dict.fromkeys(COSTED, 0), COST_NANOS: 1_000}
-"""The prices, in units of 10^-12, that charge a call the cost that it carries."""
 
 
 def price_class(attributes: Iterable[tuple[str, str]], devices: Sequence[str]) -> str:
@@ -140,19 +126,15 @@ class PriceTable:
         self._at_ms = at_ms
         self.resources = _resource_prices(prices, at_ms)
         self.has_classes = any(each.node_class for each in prices.prices)
-        self._listed: dict[str, dict[str, dict[str, int]]] = {}
-        self._resolved: dict[tuple[str, str], dict[str, int]] = {}
-        self._sources: dict[tuple[str, str], dict[str, str]] = {}
-        self._has_list_currency = prices.currency.upper() in LIST_CURRENCIES
-        for each in work.counted(sorted(prices.token_prices, key=lambda p: p.effective_ms), 1):
-            if each.effective_ms <= at_ms:
-                listed = self._listed.setdefault(each.provider, {}).setdefault(each.model, {})
-                if each.dimension == TOKENS:  # It replaces the split prices of an earlier date.
-                    listed.pop(INPUT, None)
-                    listed.pop(OUTPUT, None)
-                listed[each.dimension] = each.picos // 10**6
-                sources = self._sources.setdefault((each.provider, each.model), {})
-                sources[each.dimension] = each.source
+
+    @cached_property
+    def calls(self) -> CallPrices:
+        prices = self._prices
+        has_list_currency = prices.currency.upper() in LIST_CURRENCIES
+        if not prices.has_layers or self._at_ms < prices.rules13_until_ms:
+            return Rules13CallPrices(prices, self._at_ms, has_list_currency=has_list_currency)
+        entries = in_force(prices.token_prices, self._at_ms).values()
+        return CallPrices(entries, self._at_ms, has_list_currency=has_list_currency)
 
     @cached_property
     def scheduled(self) -> list[tuple[int, ResourcePrices]]:
@@ -170,73 +152,22 @@ class PriceTable:
         """Return the current prices of resources, and those that take effect before `until_ms`."""
         return [self.resources, *(prices for at_ms, prices in self.scheduled if at_ms < until_ms)]
 
-    def has_provider(self, provider: str) -> bool:
-        return provider in self._listed
-
     def charges_by_usage(self, provider: str, model: str) -> bool:
         """Return whether an API has token prices, and the operator gave the model no request price.
 
         A request price is then not the whole cost of a call. An imported one is a fee on top of the tokens.
         """
-        if model and self._sources.get((provider, model), {}).get(REQUESTS) == "":
-            return False
-        tables = self._listed.get(provider, {}).values()
-        return any(dimension != REQUESTS for table in tables for dimension in table)
+        has_own_request_price = REQUESTS in self.calls.of_model(provider, model).own
+        return not has_own_request_price and self.calls.has_token_prices(provider)
 
-    def source(self, provider: str, model: str) -> str:
-        """Return the origin of a model's imported prices, or "" if one that the operator set applies."""
-        if not (model and self._has_list_currency):
-            return ""
-        if own := self._sources.get((provider, model)):
-            return min(own.values())
-        shared = self._sources.get((provider, ""), {})
-        return "" if any(name in shared for name in TOKEN_DIMENSIONS) else shared.get(LIST, "")
-
-    def of_calls(self, provider: str, model: str) -> dict[str, int]:
-        """Return what one unit of each dimension of a model's bill costs, in units of 10^-12.
-
-        No token of a priced model is free for lack of a price: a cached one costs what input does, and any
-        other the model's highest price.
-        """
-        prices = _fill_gaps(self.of_model(provider, model))
-        if self.source(provider, model):
-            return prices | OWN_COST
-        return prices | {name: prices[plain] for name, plain in COSTED.items() if plain in prices}
-
-    def of_model(self, provider: str, model: str) -> Mapping[str, int]:
-        """Return the prices that were set for a model's dimensions. `of_calls` fills the gaps."""
-        models = self._listed.get(provider)
-        if models is None:
-            return {}
-        key = provider, model if model in models else ""
-        if key not in self._resolved:
-            # The last match wins: the model before its provider, then the narrowest dimension.
-            self._resolved[key] = {
-                dimension: listed[name]
-                for listed in (models.get("", {}), models.get(model, {}))
-                for dimension in BILLED_DIMENSIONS
-                for name in reversed((dimension, *_COVERED_BY.get(dimension, ())))
-                if name in listed
-            }
-        return self._resolved[key]
+    def of_calls(self, provider: str, model: str) -> Mapping[str, int]:
+        """Return what one unit of each dimension of a model's bill costs, in units of 10^-12."""
+        return self.calls.of_model(provider, model).weights
 
 
 def _resource_prices(prices: PricesSet, at_ms: int) -> ResourcePrices:
-    return ResourcePrices(
-        {
-            (each.kind, each.node_class.casefold()): each.picos
-            for each in sorted(prices.prices, key=lambda each: each.effective_ms)
-            if each.effective_ms <= at_ms
-        }
-    )
-
-
-def _fill_gaps(prices: Mapping[str, int]) -> dict[str, int]:
-    if not any(prices.values()):
-        return {}
-    highest = max(prices.get(each, 0) for each in TOKEN_DIMENSIONS)
-    cached = dict.fromkeys(CACHE_DIMENSIONS, prices.get(INPUT, highest))
-    return {**dict.fromkeys(TOKEN_DIMENSIONS, highest), **cached, **prices}
+    current = in_force(prices.prices, at_ms).values()
+    return ResourcePrices({(each.kind, each.node_class.casefold()): each.picos for each in current})
 
 
 def weigh(weights: Mapping[str, int], bill: Vector) -> int:
@@ -245,10 +176,3 @@ def weigh(weights: Mapping[str, int], bill: Vector) -> int:
     for dimension, count in bill:
         total += weights.get(dimension, 0) * count
     return total
-
-
-def effective_times(prices: PricesSet) -> list[int]:
-    """Return the distinct times at which a price changes, in order."""
-    times = [each.effective_ms for each in prices.prices]
-    times += [each.effective_ms for each in prices.token_prices]
-    return sorted(filter(None, dict.fromkeys(times)))

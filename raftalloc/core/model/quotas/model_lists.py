@@ -8,4 +8,9 @@ type ModelList = tuple[str, tuple[str, ...]]
 
 
 def matches_any(model: str, patterns: Iterable[str]) -> bool:
+    """A name also matches itself, although brackets in a pattern are a set of characters."""
+    return any(model == pattern or fnmatchcase(model, pattern) for pattern in patterns)
+
+
+def matches_any_rules13(model: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(model, pattern) for pattern in patterns)

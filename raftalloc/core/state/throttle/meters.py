@@ -64,7 +64,7 @@ class Meters:
         retired_ms: When each of those was retired, in the same order.
         expired: Active meters whose holder has just expired with a hold left. The same log entry
             charges those holds, so this is empty between entries.
-        has_billed: Whether any call may ever have been billed. Rules before 13 do not keep this.
+        has_billed: Whether any call or reservation may ever have been billed. Rules before 13 do not keep this.
         held: Derived: the holds in unit-ms by (quota row, workflow, budget kind). None until needed.
         tariffs: Derived: a cache of each payer's tariffs. It is cleared whenever `held` is dropped.
     """

@@ -1,0 +1,1 @@
+"""Edit the price list, which is a history that only grows."""
