@@ -43,7 +43,7 @@ class Target:
     tls: TlsFiles | str | None
     token: str | None = field(default=None, repr=False)
     found_in: str = ""
-    """The directory of a cluster that the manager was not given, but found elsewhere."""
+    """The directory of a cluster that the manager was not given, but found elsewhere. Copies and forks keep it."""
 
 
 def find_cluster(target: Target) -> Target | None:
@@ -63,7 +63,7 @@ def find_cluster(target: Target) -> Target | None:
         return None
     # Explicit endpoints stay as they were given, for the client to validate.
     endpoints = target.endpoints or found.endpoints
-    found_in = found.source.path if found.source.is_elsewhere else ""
+    found_in = found.source.path if found.source.is_elsewhere else target.found_in
     return Target(None, endpoints, None, target.tls or found.tls(), target.token, found_in)
 
 

@@ -6,7 +6,7 @@ it has restored, so that a million tasks need one connection per worker and not 
 
 import os
 import threading
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.client.rpc.tokens import resolve_token
@@ -27,6 +27,8 @@ class Settings:
     tls: TlsFiles | None
     timeout: float
     token: str = field(repr=False)
+    found_in: str
+    """As in `Target`. The copy gets explicit endpoints, which would otherwise count as a choice."""
 
 
 def export_settings(cluster: Target | None, timeout: float) -> Settings:
@@ -40,7 +42,8 @@ def export_settings(cluster: Target | None, timeout: float) -> Settings:
     tls = TlsFiles.of_client(cluster.tls) if isinstance(cluster.tls, str) else cluster.tls
     if tls is not None:
         tls = TlsFiles(*(path and os.path.abspath(path) for path in astuple(tls)))
-    return Settings(tuple(cluster.endpoints or ()), tls, timeout, resolve_token(cluster.token))
+    token = resolve_token(cluster.token)
+    return Settings(tuple(cluster.endpoints or ()), tls, timeout, token, cluster.found_in)
 
 
 def restore_copy(manager_type: type[Any], settings: Settings) -> Any:
@@ -48,10 +51,12 @@ def restore_copy(manager_type: type[Any], settings: Settings) -> Any:
     copies: dict[object, Any] = vars(_THIS_THREAD).setdefault("copies", {})
     key = os.getpid(), manager_type, settings  # A forked child cannot use its parent's copies.
     if key not in copies or copies[key]._is_closed:
-        copies[key] = manager_type(
+        copy = copies[key] = manager_type(
             endpoints=settings.endpoints,
             tls=settings.tls,
             timeout=settings.timeout,
             token=settings.token,
         )
+        manager = getattr(copy, "asynchronous", copy)
+        manager._target = replace(manager._target, found_in=settings.found_in)
     return copies[key]
