@@ -96,8 +96,8 @@ class AllocationMixin(ManagerBase):
             provider: Use this provider, or one of a list, for the kinds that it offers.
             cancel_on_loss: By default, a loss cancels the `async with` block, which raises
                 `AllocationLost`. Blocking code and async generators cannot be cancelled, and raise
-                when the block ends. So do an array that has a member left, and a block that awaits
-                `wait_lost`. A loss in a web server's lifespan stops the server with SIGTERM.
+                when the block ends. So do an array that has a member left, and a block that
+                `wait_lost` wakes. A loss in a web server's lifespan stops the server with SIGTERM.
                 With False, a loss is only logged.
             on_notice: A function or coroutine function that receives the allocation when it gets a
                 preemption notice. It runs on the caller's loop, or in a thread for a blocking manager.

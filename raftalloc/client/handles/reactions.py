@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.client.handles.lifespan import is_serving_lifespan
+from raftalloc.client.handles.wakeups import WakeupTrace, collects
 from raftalloc.errors import AllocationLost, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class GuardedHandle(Protocol):
 
 
 class LossGuard:
-    """Stops the work of a block that has lost its allocation, unless the block awaits `wait_lost`.
+    """Stops the work of a block that has lost its allocation, unless `wait_lost` wakes the block.
 
     It cancels the block, in the manner of `asyncio.timeout`, or stops the server whose lifespan it is.
     """
@@ -88,6 +89,9 @@ class LossGuard:
         """The owner, if a cancellation would reach the block."""
         self._earlier_cancellations = 0
         self._is_told = False
+        self._watchers: set[asyncio.Task[object]] | None = None
+        """The tasks that may yet wake the block. Chosen once for a loss, so that none can defer it for ever."""
+        self._traced: set[asyncio.Task[object]] = set()
         self._cause: RaftallocError | None = None
 
     @property
@@ -116,20 +120,52 @@ class LossGuard:
 
         return on_change
 
-    def note_waiters(self) -> None:
-        """Record whether `wait_lost` tells the block of its loss. A lease that survives resets that."""
+    def trace(self, watcher: asyncio.Task[object]) -> WakeupTrace | None:
+        """Return a trace of a task that is about to return from `wait_lost`, if it may wake the block."""
         owner = self._owner() if self._owner else None
-        if owner is None or self._handle._loss_during_use() is None:
+        if owner is None or owner is watcher or not collects(owner, watcher):
+            return None
+
+        def report(is_woken: bool) -> None:
+            self._traced.discard(watcher)
+            if self._watchers:
+                self._watchers.discard(watcher)
+            self._is_told |= is_woken
+            self.check()
+
+        self._traced.add(watcher)
+        return WakeupTrace(owner, watcher, report)
+
+    def end_wait(self, task: asyncio.Task[object]) -> None:
+        """Note that a task is leaving `wait_lost`, possibly because it was cancelled."""
+        if self._owner and self._owner() is task:
+            self._note_loss(task)  # The guard's own check may come only after the return.
+        elif self._watchers and task in self._watchers:
+            task.get_loop().call_soon(self.check)
+
+    def _note_loss(self, owner: asyncio.Task[object]) -> None:
+        """Record whether the block's own task awaits its loss. A lease that survives resets that."""
+        if self._handle._loss_during_use() is None:
             self._is_told = False
-        elif any(_awaits(owner, each) for each in self._handle._tasks_told_of_loss()):
+        elif owner in self._handle._tasks_told_of_loss():
             self._is_told = True
 
+    def _may_be_woken(self, owner: asyncio.Task[object]) -> bool:
+        waiting = {*self._handle._tasks_told_of_loss(), *self._traced}
+        if self._watchers is None:
+            self._watchers = {each for each in waiting if collects(owner, each)} | self._traced
+        self._watchers &= waiting
+        return bool(self._watchers)
+
     def check(self) -> None:
-        self.note_waiters()
         owner = self._owner() if self._owner else None
-        if owner is None or self._cause or self._is_told:
+        if owner is None or self._cause:
             return
-        if (loss := self._handle._loss_of_block()) is None:
+        self._note_loss(owner)
+        if self._is_told or (loss := self._handle._loss_of_block()) is None:
+            self._watchers = None
+            return
+        if self._may_be_woken(owner):
             return
         if is_serving_lifespan(owner):
             self._cause = loss
@@ -143,7 +179,7 @@ class LossGuard:
     def exit(self, error: BaseException | None) -> bool:
         """Stop guarding. Return whether a loss may replace `error`, with which the block ended."""
         task = self._task
-        self._task = self._owner = None
+        self._task = self._owner = self._watchers = None
         if task is None or self._cause is None:
             return error is None
         is_own = task.uncancel() <= self._earlier_cancellations
@@ -157,17 +193,6 @@ class LossGuard:
         if loss is not None:  # Renewal failed for good, as with a revoked token.
             message = f"the lease could not be renewed: {loss}"
             raise AllocationLost("LEASE_UNCONFIRMED", message, remedy=_REMEDY)
-
-
-def _awaits(task: asyncio.Task[object], other: asyncio.Task[object]) -> bool:
-    """Return whether `task` is `other`, or waits for it, as through `gather`, `wait` or a `TaskGroup`."""
-    graphs = [asyncio.capture_call_graph(other)]
-    while graphs:
-        if graph := graphs.pop():
-            if graph.future is task:
-                return True
-            graphs += graph.awaited_by
-    return False
 
 
 def _is_entered_by_generator() -> bool:

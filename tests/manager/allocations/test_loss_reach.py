@@ -7,11 +7,12 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 
+import anyio
 import pytest
 
 from raftalloc import AllocationLost, ResourceManager, ResourceRequest, SyncResourceManager
 from raftalloc.client.handles.lifespan import is_serving_lifespan
-from tools.support.waiting import until
+from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 
 @pytest.fixture
@@ -142,8 +143,72 @@ async def in_a_task_group(held):
         group.create_task(held.wait_lost())
 
 
+async def in_a_race_with_each_step(held):
+    lost = asyncio.create_task(held.wait_lost())
+    while not lost.done():
+        step = asyncio.create_task(asyncio.sleep(0))
+        await asyncio.wait([step, lost], return_when=asyncio.FIRST_COMPLETED)
+
+
+async def in_a_race_beside_an_alert(held):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(held.wait_lost())
+        await in_a_race(held)
+
+
+async def in_a_race_of_anyio(held):
+    async def watch():
+        await held.wait_lost()
+        group.cancel_scope.cancel()
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(work_for_ever)
+        group.start_soon(watch)
+
+
+async def by_cancelling_the_work(held):
+    async def watch():
+        await held.wait_lost()
+        work.cancel()
+
+    work = asyncio.create_task(work_for_ever())
+    await asyncio.gather(work, watch(), return_exceptions=True)
+
+
+async def by_failing_the_group(held):
+    async def watch():
+        raise await held.wait_lost()
+
+    with pytest.raises(ExceptionGroup):  # noqa: PT012 - the group raises at its end
+        async with asyncio.TaskGroup() as group:
+            group.create_task(watch())
+            await work_for_ever()
+
+
+async def in_an_awaited_task(held):
+    async def race_and_save():
+        await in_a_race(held)
+        await asyncio.sleep(0.05)
+
+    await asyncio.create_task(race_and_save())
+
+
 @pytest.mark.parametrize("source", ["acquire", "allocate_resources"])
-@pytest.mark.parametrize("wait", [directly, through_a_member, in_a_race, in_a_task_group])
+@pytest.mark.parametrize(
+    "wait",
+    [
+        directly,
+        through_a_member,
+        in_a_race,
+        in_a_task_group,
+        in_a_race_with_each_step,
+        in_a_race_beside_an_alert,
+        in_a_race_of_anyio,
+        by_cancelling_the_work,
+        by_failing_the_group,
+        in_an_awaited_task,
+    ],
+)
 def test_block_that_awaits_its_loss_goes_on(loses, source, wait):
     async def program(manager, steps):
         async with await allocate(manager, source, count=2, gang=True) as held:
@@ -155,6 +220,111 @@ def test_block_that_awaits_its_loss_goes_on(loses, source, wait):
             steps.append("saved")
 
     assert loses(program) == ["saved"]
+
+
+async def gathered(train, alert):
+    await asyncio.gather(train(), alert())
+
+
+async def in_a_group(train, alert):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(train())
+        group.create_task(alert())
+
+
+async def in_a_group_of_anyio(train, alert):
+    async with anyio.create_task_group() as group:
+        group.start_soon(train)
+        group.start_soon(alert)
+
+
+async def in_the_body_of_a_group(train, alert):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(alert())
+        await train()
+
+
+async def in_a_wait_for_all(train, alert, **options):
+    pending = [asyncio.create_task(each()) for each in (train, alert)]
+    try:
+        while pending:
+            _, pending = await asyncio.wait(pending, **options)
+    finally:
+        for task in pending:  # Unlike the others, `wait` does not pass a cancellation on.
+            task.cancel()
+
+
+async def in_a_wait_for_an_error(train, alert):
+    await in_a_wait_for_all(train, alert, return_when=asyncio.FIRST_EXCEPTION)
+
+
+async def in_a_polling_wait(train, alert):
+    await in_a_wait_for_all(train, alert, timeout=0)
+
+
+async def in_a_race_that_the_alert_never_ends(train, alert):
+    async def alert_for_ever():
+        while True:
+            await alert()
+
+    await in_a_wait_for_all(train, alert_for_ever, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def gathered_within_a_race(train, alert):
+    await in_a_wait_for_all(
+        lambda: gathered(train, alert), work_for_ever, return_when=asyncio.FIRST_COMPLETED
+    )
+
+
+@pytest.mark.parametrize("step_s", [0, 1e-6, 0.01])
+@pytest.mark.parametrize(
+    "combine",
+    [
+        gathered,
+        in_a_group,
+        in_a_group_of_anyio,
+        in_the_body_of_a_group,
+        in_a_wait_for_all,
+        in_a_wait_for_an_error,
+        in_a_polling_wait,
+        in_a_race_that_the_alert_never_ends,
+        gathered_within_a_race,
+    ],
+)
+def test_work_stops_although_a_task_beside_it_awaits_the_loss(loses, combine, step_s):
+    async def program(manager, steps):
+        async def train():
+            try:
+                await terminate(manager, held)
+                with suppress(TimeoutError):  # Only a failing test waits this long.
+                    async with asyncio.timeout(WAIT_TIMEOUT_S):
+                        while True:  # noqa: ASYNC110 - each step wakes the task
+                            await asyncio.sleep(step_s)
+                steps.append("finished without its grant")
+            except asyncio.CancelledError:
+                steps.append("stopped")
+                raise
+
+        try:
+            async with manager.acquire(cpu=1) as held:
+                await combine(train, held.wait_lost)
+        finally:
+            await until(lambda: steps)
+
+    assert loses(program) == ["stopped"]
+
+
+def test_block_is_cancelled_although_its_watcher_is_cancelled_before_it_returns(loses):
+    async def program(manager, _steps):
+        async with manager.acquire(cpu=1) as held, asyncio.TaskGroup() as group:
+            held._wait_lost = work_for_ever
+            watcher = group.create_task(held.wait_lost())
+            await terminate(manager, held)
+            await until(lambda: held._guard._watchers)
+            watcher.cancel()
+            await work_for_ever()
+
+    loses(program)
 
 
 def test_block_is_cancelled_although_another_task_awaits_the_loss(loses):
