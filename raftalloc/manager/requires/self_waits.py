@@ -1,7 +1,8 @@
 """Keep a request from waiting for resources that only its own caller could release.
 
-An unused result gives way, and acquires again. An iterator gives way to its own reader for good. Other work
-keeps its grant, so a request that would stop it is rejected. All of this runs on the loop of the session.
+An unused result gives way, and acquires again. An iterator gives way to its own reader for good, so it does
+that only if the request could not start even after all working holders had released. Other work keeps its grant,
+so a request that would stop it is rejected. All of this runs on the loop of the session.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
-from raftalloc.client.handles.nesting import enclosing_tokens, name_deadlock
+from raftalloc.client.handles.nesting import enclosing_tokens, members_needed, name_deadlock
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
@@ -33,6 +34,7 @@ HANDOVER_S: Final = 1.0
 _IDLE_STATES: Final = (State.UNUSED, State.BETWEEN_ITEMS, State.OPEN_STACK)
 _FIRST_CHECK_S: Final = 0.05
 _CHECK_INTERVAL_S_MAX: Final = 1.0
+_READS_MAX: Final = 5
 _LOOPS: Final[WeakKeyDictionary[Allocation, ref[asyncio.AbstractEventLoop]]] = WeakKeyDictionary()
 """The event loop on which each grant of `acquire` was requested. A loop can refer to its grants."""
 _WAITING: Final[WeakKeyDictionary[SelfWaitGuard, None]] = WeakKeyDictionary()
@@ -60,6 +62,7 @@ class SelfWaitGuard:
         self._request = request
         self._deadline = deadline
         self._is_decorated = is_decorated
+        self._may_wait = bool(request.wait_ms)
         self._caller = Owner.of_request()
         self._deadlock: Refusal | None = None
 
@@ -69,7 +72,8 @@ class SelfWaitGuard:
             try:
                 allocation = await self._submit(self._session.acquire)
             except Rejected as error:
-                if await self._make_room(error.code):
+                why = Refusal(error.code, error.message, numbers=error.numbers)
+                if await self._make_room(why):
                     continue
                 if self._deadlock is None:
                     raise
@@ -86,7 +90,7 @@ class SelfWaitGuard:
             refusal = allocation.refusal
             if allocation or refusal is None or self._deadlock is not None:
                 return allocation
-            if not await self._make_room(refusal.code):
+            if not await self._make_room(refusal):
                 return (
                     Allocation(self._session, (), refusal=self._deadlock)
                     if self._deadlock
@@ -153,9 +157,9 @@ class SelfWaitGuard:
             await asyncio.sleep(interval)
             interval = min(2 * interval, _CHECK_INTERVAL_S_MAX)
 
-    async def _make_room(self, code: str) -> bool:
+    async def _make_room(self, why: Refusal) -> bool:
         """Release a hold for a rejected request, and return whether to submit it again."""
-        if code not in SHORTAGES or self._request.idempotency.key or not self._rival_holds():
+        if why.code not in SHORTAGES or self._request.idempotency.key or not self._rival_holds():
             return False
         self._request.wait_ms = 0  # Its wait, if any, is over.
         question = allocator_pb2.ExplainRequest(request=self._request)
@@ -165,11 +169,13 @@ class SelfWaitGuard:
         if not self._stopped_holds():
             return False
         short = await self._short_kinds(question)
-        if await self._release_first(self._is_read_by_caller, short, Hold.revoke):
-            return True
-        for hold in self._stopped_holds():
-            if _kinds(hold.allocation) & short:
-                self._deadlock = replace(_unfinished(hold), code=code)
+        stopped = [hold for hold in self._stopped_holds() if _kinds(hold.allocation) & short]
+        if any(map(self._is_read_by_caller, stopped)):
+            grants = self._blocked_grants() + self._stopped_grants(short)
+            if await self._needs(grants, question, why):
+                return await self._release_first(self._is_read_by_caller, short, Hold.revoke)
+        elif stopped:
+            self._deadlock = replace(_unfinished(stopped[-1]), code=why.code)
         return False
 
     async def _suspend_idle(self, handover_s: float) -> bool:
@@ -247,37 +253,32 @@ class SelfWaitGuard:
         """Revoke an iterator and return True, or else record any deadlock that only the caller could end."""
         blocked = self._blocked_grants()
         if self._stopped_holds():
-            grants = blocked + self._stopped_grants()
-            is_stuck = await self._needs(grants, question, why)
-            if is_stuck or await self._all_holders_wait(grants, question):
-                short = await self._short_kinds(question)
+            short = await self._short_kinds(question)
+            if short and await self._needs(blocked + self._stopped_grants(short), question, why):
                 if await self._release_first(self._is_read_by_caller, short, Hold.revoke):
                     return True
-            if is_stuck and short:
                 self._deadlock = next(map(_unfinished, self._stopped_holds()), None)
         elif await self._needs(blocked, question, why):
             self._deadlock = _DEADLOCK
         return False
 
-    async def _all_holders_wait(
-        self, grants: list[Allocation], question: allocator_pb2.ExplainRequest
-    ) -> bool:
-        """Return whether every agent that holds the short kind is waiting, as when each has left an iterator."""
-        answer = await _explain(self._session, question)
-        # Threads share an agent ID, and one whose grant is not among `grants` is still working.
-        stopped = sum(len(each._trackers) for each in dict.fromkeys(grants))
-        own = (each for each in answer.holders.agents if each.agent_id == self._request.agent_id)
-        is_stopped = any(each.allocations_count <= stopped for each in own)
-        return is_stopped and bool(answer.possible_deadlock)
-
-    def _stopped_grants(self) -> list[Allocation]:
-        """Return the grants that this request, or one that waits for the same resources, has stopped."""
+    def _stopped_grants(self, short: set[str]) -> list[Allocation]:
+        """Return the grants that this request, or one that waits for at least as much, has stopped."""
+        asked = self._request.resources
+        kinds = short.intersection(asked) or asked
         guards = filter(None, (each() for each in _WAITING.keyrefs()))
-        peers = [each for each in guards if each._request.resources == self._request.resources]
-        holds = self._rival_holds()
-        stopped = (
-            hold for hold in holds if any(each._is_stopped_by_caller(hold) for each in peers)
-        )
+        peers = [
+            each
+            for each in guards
+            if all(each._request.resources.get(kind, 0) >= asked[kind] for kind in kinds)
+        ]
+
+        def is_stopped(hold: Hold) -> bool:
+            # Readers that never wait are never queued together, so each would be refused for the others' iterators.
+            is_idle = not self._may_wait and hold.state is State.BETWEEN_ITEMS
+            return is_idle or any(each._is_stopped_by_caller(hold) for each in (self, *peers))
+
+        stopped = filter(is_stopped, self._rival_holds())
         return list(filter(None, (hold.allocation for hold in stopped)))
 
     def _is_own(self, hold: Hold) -> bool:
@@ -314,10 +315,19 @@ class SelfWaitGuard:
         """Return whether the request cannot start before one of these grants ends."""
         trackers = [tracker for each in dict.fromkeys(grants) for tracker in each._trackers]
         held = [tracker.message for tracker in trackers if tracker.is_held]
-        if not held or not (short := await self._short_kinds(question)):
+        if not held:
             return False
-        if short & await self._kinds_held_alone(held, question.request_id, why):
-            return True
+        answer = await _explain(self._session, question)
+        for _ in range(_READS_MAX):
+            if not (short := self._kinds_in(answer)):
+                return False
+            if not (alone := short & await self._kinds_held_alone(held, question.request_id, why)):
+                break
+            # Another holder may have released between the two reads. A pending request would have taken its place.
+            earlier, answer = answer, await _explain(self._session, question)
+            is_consistent = question.request_id or answer.index == earlier.index
+            if is_consistent and alone & self._kinds_in(answer):
+                return True
         tokens = {each.id: each.fencing_token for each in held}
         return await name_deadlock(self._session.client, self._request, why, tokens) is not None
 
@@ -327,9 +337,14 @@ class SelfWaitGuard:
         """Return the kinds that only `held` uses. Unlike a listing, totals include other tenants."""
         client = self._session.client
         if why.code == "QUOTA_EXCEEDED":  # Only the holders that are charged to it matter.
-            found = await client.allocator.get(allocator_pb2.GetRequest(id=request_id))
-            question = quotas_pb2.GetQuotaUsageRequest(agent_type=found.allocation.agent_type)
-            held = [each for each in held if each.agent_type == question.agent_type]
+            agent_type = self._request.agent_type or held[0].agent_type
+            if request_id:
+                found = await client.allocator.get(allocator_pb2.GetRequest(id=request_id))
+                agent_type = found.allocation.agent_type
+            held = [each for each in held if each.agent_type == agent_type]
+            if len(held) + members_needed(self._request) <= why.numbers.get("limit", 0):
+                return set()  # Holders of other kinds fill the limit on allocations.
+            question = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
             totals = (await client.quotas.get_quota_usage(question)).quota.kinds
             used = {
                 each.kind: each.used
@@ -345,8 +360,10 @@ class SelfWaitGuard:
         }
 
     async def _short_kinds(self, question: allocator_pb2.ExplainRequest) -> set[str]:
+        return self._kinds_in(await _explain(self._session, question))
+
+    def _kinds_in(self, answer: allocator_pb2.ExplainResponse) -> set[str]:
         """Return the kinds that keep the request from starting; all of them if no blocker has one."""
-        answer = await _explain(self._session, question)
         if answer.verdict != answer.VERDICT_MUST_WAIT:
             return set()
         return {each.kind for each in answer.blockers if each.kind} or set(self._request.resources)

@@ -297,18 +297,6 @@ def test_threads_abandon_their_streams_side_by_side(manager, limit):
         assert list(pool.map(take_firsts, range(3))) == [[0, 1, 2, 3]] * 3
 
 
-def test_abandoned_stream_gives_way_if_the_other_holders_wait_too(manager, waiting):
-    manager.register_node("n", {"browser": 2})
-    next(first := waiting(rows)(1))
-    with manager.acquire(browser=1, agent_id="other"):
-        request = ResourceRequest(
-            agent_id="other", resources={"browser": 2}, priority="low", wait=True
-        )
-        manager.run(manager.asynchronous.client.allocator.allocate(request.to_message()))
-        assert list(waiting(rows)(2)) == [2, 12]
-    first.close()
-
-
 def test_outer_iterator_keeps_its_grant_while_another_holder_can_make_room(manager, waiting):
     manager.register_node("n", {"browser": 2})
     next(outer := waiting(rows)(1))
