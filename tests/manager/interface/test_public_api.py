@@ -1,6 +1,8 @@
 """The public Python API and its documented examples, embedded and on a cluster."""
 
 import asyncio
+import subprocess
+import sys
 from collections import Counter
 from datetime import timedelta
 from pathlib import Path
@@ -219,11 +221,21 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
     examples = code_blocks(GUIDE, "python")
     examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
+    examples = [each for each in examples if "ProcessPoolExecutor" not in each]  # It needs a file.
     assert len(examples) == 9
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     exec(examples[number], {"__name__": "__main__"})
     assert capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_python_guide_gives_each_pool_its_own_card_under_forkserver(tmp_path):
+    (example,) = (each for each in code_blocks(GUIDE, "python") if "ProcessPoolExecutor" in each)
+    check = 'import multiprocessing\nassert multiprocessing.get_start_method() == "forkserver"\n'
+    (tmp_path / "sweep.py").write_text(check + example)
+    output = subprocess.check_output([sys.executable, "sweep.py"], cwd=tmp_path, text=True)
+    assert output.splitlines() == ["trial 0 uses card 0", "trial 1 uses card 1"]
 
 
 @pytest.mark.slow
