@@ -64,8 +64,8 @@ class PriceHistory:
         named = set(map(_slot, work.counted(given, 3)))
         if prune:
             self._end_omitted(wanted, named)
-        if not from_file:
-            wanted = {key: each for key, each in wanted.items() if not each.effective_ms}
+        if not from_file and all(each.effective_ms for each in given):
+            return  # A correction leaves the later changes in force.
         compared: Iterable[Entry] = self
         if from_file and not prune:  # A file does not undo a dated change that it omits.
             compared = (each for each in self if _is_undated(each) or _slot(each) in named)
@@ -151,10 +151,12 @@ class PriceHistory:
 
     def _end_now(self, name: Entry, spared: Container[Slot] = ()) -> None:
         if not self.has_usage:
-            entries = self._related(name)
-            self._remove(
-                each for each in entries if belongs_to(each, name) and _slot(each) not in spared
-            )
+            # The entries that this price has replaced go too, or they would be in force again.
+            related = list(self._related(name))
+            current = in_force(related, self.now_ms)
+            parts = [key for key in replaced_parts(name) if key not in current]
+            ended = (each for each in related if belongs_to(each, name) or key_of(each) in parts)
+            self._remove(each for each in ended if _slot(each) not in spared)
         if self.has_usage or self._is_in_force(name, self.now_ms):
             self._add([replace(_ending(name), effective_ms=self.now_ms, is_date_implied=True)])
 

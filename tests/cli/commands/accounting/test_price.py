@@ -1,7 +1,9 @@
 """`raftalloc price set` leaves past bills as they were."""
 
 import json
+import re
 from datetime import UTC, date, datetime, timedelta
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -10,15 +12,114 @@ import yaml
 from raftalloc import TokenUsage
 from raftalloc.errors import ConfigError, InvalidRequest
 from raftalloc.runtime.system import SystemClock
+from raftalloc.server.convert import costs
 from raftalloc.values.times import format_exact_time
 
 pytestmark = pytest.mark.slow
 
+MILLION = 1_000_000
 
-def test_only_a_change_of_currency_warns_that_nothing_is_converted(cli):
-    assert cli("price set cpu=1 --currency USD").stderr == ""
-    assert cli("price set cpu=2 --currency usd").stderr == ""
-    assert "past bill is converted" in cli("price set --currency EUR").stderr
+
+def use(replica, limit="bill", model="", **tokens):
+    """Make a call, and return the bill of all calls."""
+    replica.set_rate_limit(limit, requests="6000/min")
+    replica.rate_limiter(limit).acquire(model=model).settle(usage=TokenUsage(**tokens))
+    return replica.analyze_cost().total
+
+
+def test_currency_is_fixed_once_usage_is_billed_unless_it_is_corrected(cli, replica):
+    cli("price set bill:output_tokens=2")
+    use(replica, output=MILLION)
+    assert cli("price set --currency USD").stderr == "", "naming the first currency is no change"
+    assert cli("price set --currency usd").stderr == ""
+    assert "--effective DATE" in cli("price set --currency EUR", 2).stderr
+    replica.set_prices({}, token_rates={"bill": {"output_tokens": 2}})
+    assert replica.analyze_cost().currency == "usd"
+    warning = cli("price set --currency EUR --effective 2020-01-01").stderr
+    assert "was 2.00 usd, and is now 2.00 EUR" in " ".join(warning.split())
+
+
+def test_new_price_applies_from_now_and_its_advice_bills_the_past(cli, replica):
+    cli("price set cpu=1")
+    use(replica, output=MILLION)
+    warning = " ".join(cli("price set bill:output_tokens=12").stderr.split())
+    assert "would cost 12.00" in warning
+    assert use(replica, output=MILLION) == pytest.approx(12)
+    option = re.search(r"`(--effective \S+)`", warning)[1]
+    warning = " ".join(cli(f"price set bill:output_tokens=12 {option}").stderr.split())
+    assert "was 12.00, and is now 24.00" in warning
+    assert replica.analyze_cost().total == pytest.approx(24)
+
+
+@pytest.mark.parametrize(
+    "remove",
+    [
+        lambda cli, _: cli("price delete bill:output_tokens --model old"),
+        lambda _, replica: replica.set_prices({"cpu": 0.05}),
+        lambda cli, _: cli("apply --all --prune setup.yaml"),
+    ],
+    ids=["delete", "set_prices", "prune"],
+)
+def test_removed_price_ends_now_and_keeps_its_bills(cli, replica, remove):
+    Path("setup.yaml").write_text("prices: {timezone: Asia/Tokyo, rates: {cpu: 0.05}}")
+    cli("price set bill:output_tokens=20 --model old --currency EUR --timezone Asia/Tokyo")
+    use(replica, model="old", output=MILLION)
+    remove(cli, replica)
+    assert use(replica, model="old", output=MILLION) == pytest.approx(20)
+    report = replica.analyze_cost()
+    assert (report.currency, report.timezone) == ("EUR", "Asia/Tokyo")
+    assert {each.detail: each.amount for each in report.unpriced} == {
+        "output_tokens": MILLION,
+        "requests": 1,
+    }
+    assert "ended" in cli("price list").stdout
+    Path("export.yaml").write_text(cli("export config").stdout)
+    assert "no changes" in cli("apply --all --prune export.yaml").stdout
+
+
+def test_closed_month_keeps_its_zone(cli, replica):
+    def last_month():
+        report = replica.analyze_cost(month="last")
+        return report.period.from_ms, report.period.until_ms, report.timezone
+
+    use(replica, output=1)
+    before = last_month()
+    cli("price set --timezone America/Los_Angeles")
+    assert last_month() == before
+    assert replica.analyze_cost(month="this").period.from_ms == before[1]
+    assert replica.analyze_cost(month="this").timezone == "America/Los_Angeles"
+    cli("price set --timezone Asia/Tokyo --effective 2020-01-01")
+    assert last_month() == (before[0] - 9 * 3_600_000, before[1] - 9 * 3_600_000, "Asia/Tokyo")
+
+
+def test_discount_lowers_list_prices_from_now_and_no_own_price(cli, replica):
+    cli("price import openai gpt-4o gpt-4o-mini")
+    cli("price set openai:input_tokens=1 openai:output_tokens=1 --model gpt-4o-mini")
+    assert use(replica, "openai", "gpt-4o", input=MILLION) == pytest.approx(2.5)
+    assert "15%" in cli("price set --discount openai=15%").stdout
+    assert use(replica, "openai", "gpt-4o", input=MILLION) == pytest.approx(2.5 + 2.125)
+    assert use(replica, "openai", "gpt-4o-mini", input=MILLION) == pytest.approx(5.625)
+    replica.update_prices(discounts={"openai": "0%"})
+    assert use(replica, "openai", "gpt-4o", input=MILLION) == pytest.approx(8.125)
+
+
+@pytest.mark.parametrize(
+    ("option", "cause"),
+    [
+        ("openai=0.15", "not a percentage"),
+        ("openai=101%", "out of range"),
+        ("openai=12.25%", "decimal places"),
+        ("15%", "names no limit"),
+    ],
+)
+def test_invalid_discount_names_its_cause(cli, option, cause):
+    assert cause in cli(f"price set --discount {option}", 2).stderr
+
+
+def test_prices_that_cover_less_than_they_name_say_so(cli):
+    assert "has none" in cli("price set --discount opnai=15%").stderr
+    cli("price import openai gpt-4o")
+    assert "list prices of openai win" in cli("price set openai:input_tokens=1").stderr
 
 
 def test_a_changed_price_applies_from_now_and_a_past_date_corrects_it(cli, replica):
@@ -75,11 +176,12 @@ def test_imported_prices_are_not_relabelled(cli, replica, tmp_path):
     assert (left.currency, len(left.rates), len(left.token_rates)) == ("EUR", 1, 0)
 
 
-def test_a_full_list_refuses_a_change_and_its_remedy_works(cli, replica):
-    for cents in range(100, 201):
+def test_a_full_list_refuses_a_change_and_its_remedy_works(cli, replica, monkeypatch):
+    monkeypatch.setattr(costs, "PRICE_DATES_MAX", 10)
+    for cents in range(100, 111):
         replica.update_prices({"cpu": cents / 100})
     before = replica.get_prices()
-    assert len(before.rates) == 101
+    assert len(before.rates) == 11
     assert "price delete NAME --effective DATE" in cli("price set cpu=2.01", 2).stderr
     assert replica.get_prices() == before
     cli(f"price delete cpu --effective {format_exact_time(before.rates[1].effective_ms)}")
@@ -103,7 +205,7 @@ def test_a_bare_date_is_a_day_of_the_billing_zone(cli, replica, effective, insta
     assert f"Effective time: {instant}" in printed
     cli("price set --timezone Europe/Berlin")
     assert instant in cli(f"price import openai gpt-4o --effective {effective}").stdout
-    stored = replica.get_prices()
+    stored = replica.run(replica.asynchronous.client.analytics.get_prices()).prices
     dates = {format_exact_time(each.effective_ms) for each in (*stored.rates, *stored.token_rates)}
     assert dates == {instant}
     assert instant in cli(f"price delete cpu --effective {effective}").stdout

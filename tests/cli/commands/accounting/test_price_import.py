@@ -2,6 +2,7 @@
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from genai_prices import Usage, calc_price
@@ -11,8 +12,21 @@ from raftalloc import TokenUsage
 from tests.integrations.llm.support import eventually
 
 
+def stored_rates(replica):
+    """Return the flat copy too, which listings hide."""
+    return replica.run(replica.asynchronous.client.analytics.get_prices()).prices.token_rates
+
+
+def bill_a_million(replica, limit, model, **options):
+    """Use a million input tokens, and return the bill of all calls."""
+    replica.set_rate_limit(limit, requests="600/min")
+    limiter = replica.rate_limiter(limit, agent_id=f"caller_{len(options)}")
+    limiter.acquire(model=model).settle(usage=TokenUsage(input=1_000_000, **options))
+    return replica.analyze_cost().total
+
+
 def prices(replica, model):
-    rates = replica.get_prices().token_rates
+    rates = stored_rates(replica)
     return {each.dimension: each.micros_per_million / 1e6 for each in rates if each.model == model}
 
 
@@ -47,7 +61,7 @@ def test_an_imported_embedding_price_satisfies_a_cost_budget(cli, replica):
 def test_an_effective_date_imports_the_price_of_that_date_if_it_changed(cli, replica):
     for date in ("2025-05-01", "2025-07-01", "2025-08-01"):
         cli(f"price import openai o3 --effective {date}")
-    rates = [each for each in replica.get_prices().token_rates if each.dimension == "input_tokens"]
+    rates = [each for each in stored_rates(replica) if each.dimension == "input_tokens"]
     earlier, later = sorted(rates, key=lambda each: each.effective_ms)
     assert earlier.micros_per_million > later.micros_per_million
 
@@ -73,10 +87,29 @@ def test_a_large_provider_takes_one_entry(cli, replica):
 def test_an_import_keeps_a_price_that_was_set_unless_it_names_the_model(cli, replica):
     cli("price set groq:input_tokens=7 --model llama-3.1-8b-instant")
     assert "llama-3.1-8b-instant" in cli("price import groq").output
-    assert prices(replica, "llama-3.1-8b-instant") == {"input_tokens": 7}
-    assert len(cli("price set cpu=1").output.splitlines()) < 15
+    assert bill_a_million(replica, "groq", "llama-3.1-8b-instant") == pytest.approx(7)
+    assert len(cli("price list").output.splitlines()) < 6
     cli("price import groq llama-3.1-8b-instant")
-    assert prices(replica, "llama-3.1-8b-instant")["input_tokens"] < 1
+    assert 7 < bill_a_million(replica, "groq", "llama-3.1-8b-instant") < 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["openai", "openai gpt-4o chat=gpt-4o"])
+def test_an_import_is_one_object_that_pruning_leaves_alone(cli, replica, words):
+    cli(f"price import {words}")
+    assert bill_a_million(replica, "openai", "gpt-4o") == pytest.approx(2.5)
+    exported = cli("export config").stdout
+    assert len(exported.splitlines()) < 60
+    Path("export.yaml").write_text(exported)
+    cli("diff --all --prune --exit-code export.yaml")
+    Path("setup.yaml").write_text("prices: {rates: {cpu: 0.04}}")
+    assert "1 change made" in cli("apply --all --prune setup.yaml").stdout
+    assert bill_a_million(replica, "openai", "gpt-4o") == pytest.approx(5)
+    cli("price delete --imported")
+    assert not replica.get_prices().token_rates
+    assert bill_a_million(replica, "openai", "gpt-4o") == pytest.approx(5)
+    cli("apply --all export.yaml")
+    assert bill_a_million(replica, "openai", "gpt-4o", cost_nanos=10**9) == pytest.approx(6)
 
 
 def test_a_deployment_borrows_prices(cli, replica):

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from raftalloc import TokenUsage
-from raftalloc.errors import ConfigError
 
 pytestmark = pytest.mark.slow
 
@@ -21,6 +20,12 @@ def apply(cli):
         return printed
 
     return run
+
+
+def make_usage(replica):
+    replica.set_rate_limit("llm", requests="600/min")
+    replica.rate_limiter("llm").acquire().settle(usage=TokenUsage(output=1_000_000))
+    replica.analyze_cost()  # It reports the call.
 
 
 def gpu_prices(replica):
@@ -64,24 +69,60 @@ def test_an_export_changes_nothing_and_restores_its_current_prices(cli, replica,
     assert cli("export config").stdout == exported
 
 
-def test_an_edited_price_that_a_past_change_replaces_is_refused(cli, replica, apply):
+def test_an_undated_price_before_a_past_change_is_skipped_with_a_note(cli, replica, apply):
     table = "{rates: {gpu: %s}, changes: {2020-06-01: {rates: {gpu: 3}}}}"
-    apply("prices: " + table % 2)
-    Path("setup.yaml").write_text("prices: " + table % 2.5)
-    Path("rates.yaml").write_text(table % 2.5)
-    with pytest.raises(ConfigError, match="under `changes`"):
-        replica.apply_config("setup.yaml")
-    assert "under `changes`" in cli("price set --rates rates.yaml", 2).stderr
-    assert gpu_prices(replica) == [2, 3]
-    cli("price set gpu=2.5")
-    assert "under `changes`" in cli("price set --rates rates.yaml", 2).stderr
+    apply("prices: {rates: {gpu: 1}}")
+    Path("setup.yaml").write_text("prices: " + table % 2)
+    Path("rates.yaml").write_text(table % 2)
+    for command in ("apply --all setup.yaml", "price set --rates rates.yaml"):
+        assert cli(command).stderr.count("is not applied") == 1
+        assert gpu_prices(replica) == [1, 3]
+    assert "no changes" in apply("prices: " + table % 2, "--prune")
 
 
-def test_prune_deletes_a_past_date_that_was_moved(replica, apply):
-    text = "prices: {rates: {gpu: 2}, changes: {%s: {rates: {gpu: 3}}}}"
-    apply(text % "2020-06-01")
-    apply(text % "2020-07-01", "--prune")
-    assert [each.effective_ms for each in replica.get_prices().rates] == [0, 1593561600_000]
+def test_a_new_class_with_a_history_is_applied(replica, apply):
+    apply("prices: {rates: {gpu: 2}}")
+    make_usage(replica)
+    apply(
+        "prices: {rates: {gpu: 2, 'gpu:h100': 5}, changes: {2020-12-01: {rates: {'gpu:h100': 4}}}}"
+    )
+    assert gpu_prices(replica) == [2, 4]
+
+
+def test_an_unchanged_file_keeps_a_dated_price_until_it_is_pruned_or_edited(cli, replica, apply):
+    text = "prices: {rates: {gpu: %s}}"
+    apply(text % 2)
+    cli("price set gpu=2.2 --effective 2020-01-01")
+    assert "no changes" in apply(text % 2)
+    apply(text % 3)
+    apply(text % 2)
+    assert gpu_prices(replica) == [2, 2.2, 3, 2]
+    cli("price set gpu=2.4 --effective now")
+    assert "no changes" in apply(text % 2)
+    apply(text % 2, "--prune")
+    assert gpu_prices(replica) == [2, 2.2, 3, 2, 2.4, 2]
+
+
+def test_a_file_sets_and_prunes_a_discount(cli, replica, apply):
+    make_usage(replica)
+    apply("prices: {token_rates: {llm: {list: openai}}, discounts: {llm: 12.5%}}")
+    assert json.loads(cli("export config --json").stdout)["prices"]["discounts"] == {"llm": "12.5%"}
+    assert "delete prices.discounts.llm" in apply("prices: {}", "--prune")
+    rates = replica.get_prices().token_rates
+    assert [(each.dimension, each.is_ended) for each in rates] == [
+        ("discount", False),
+        ("discount", True),
+        ("list", False),
+    ]
+
+
+def test_a_past_date_in_a_file_prints_the_old_and_the_new_total(cli, replica, apply):
+    apply("prices: {rates: {'llm:output_tokens': 2}}")
+    make_usage(replica)
+    Path("setup.yaml").write_text(
+        "prices: {changes: {2020-01-01: {rates: {'llm:output_tokens': 3}}}}"
+    )
+    assert "was 2.00, and is now 3.00" in " ".join(cli("apply --all setup.yaml").stderr.split())
 
 
 def test_pruning_the_zone_says_that_budgets_move(cli, apply):
@@ -91,21 +132,6 @@ def test_pruning_the_zone_says_that_budgets_move(cli, apply):
     for command in ("diff", "apply"):
         warning = cli(f"{command} --all setup.yaml --prune").stderr
         assert "budgets and billing months move from Asia/Tokyo to UTC" in warning
-
-
-def test_deleting_a_price_warns_that_past_usage_loses_it(cli, apply):
-    apply("prices: {token_rates: {llm: {large: {input_tokens: 10}}}}")
-    Path("setup.yaml").write_text(
-        "prices: {rates: {gpu: 1}, changes: {2099-01-01: {rates: {gpu: 2}}}}"
-    )
-    for command in ("diff", "apply"):
-        warning = cli(f"{command} --all setup.yaml --prune").stderr
-        assert "past usage loses" in warning
-        assert "llm.large.input_tokens" in warning
-    assert cli("price delete gpu --effective 2099-01-01").stderr == ""
-    cli("price import openai gpt-4o")
-    for words in ("gpu", "--imported"):
-        assert "past usage loses" in cli(f"price delete {words}").stderr
 
 
 def test_a_bare_date_names_the_price_that_a_file_dated(cli, replica, apply):
@@ -120,16 +146,6 @@ def test_a_bare_date_names_the_price_that_a_file_dated(cli, replica, apply):
     assert gpu_prices(replica) == [4, 4]
     cli("price delete gpu --effective 2099-02-01")
     assert gpu_prices(replica) == []
-
-
-def test_a_new_gpu_model_prices_its_past_and_a_class_does_not(replica, apply):
-    for model in ("T4", "H100"):
-        replica.register_node(model, {"cpu": 1}, devices=[model], attributes={"class": "spot"})
-    apply("prices: {rates: {'gpu:T4': 1}}")
-    assert "now" not in apply("prices: {rates: {'gpu:H100': 10}}")
-    assert "now" in apply("prices: {rates: {'gpu:spot': 2}}")
-    rates = replica.get_prices().rates
-    assert [each.node_class for each in rates if each.effective_ms] == ["spot"]
 
 
 def test_an_unchanged_date_in_a_file_corrects_nothing(cli, replica, apply):
