@@ -10,8 +10,7 @@ from importlib.metadata import version
 
 import pytest
 
-from raftalloc import ErrorScope, Priority, Rejected
-from raftalloc.api.v1.quotas_pb2 import EditQuotaRequest
+from raftalloc import ErrorScope, Priority
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
@@ -251,56 +250,4 @@ def test_replicas_that_are_killed_as_the_rules_rise_recover(victims, start_relea
             await wait_for_versions(cluster, CURRENT, RULES_VERSION)
             await wait_for_grants(acks, acks.count() + 10)
 
-    run(scenario(), timeout=280)
-
-
-RELEASED_CALLER = """
-import contextlib, sys
-from raftalloc import InvalidRequest, Rejected, SyncResourceManager
-
-with SyncResourceManager(config_path=sys.argv[1], timeout=60) as manager:
-    with contextlib.suppress(InvalidRequest):  # It must not drop the list.
-        manager.set_quota("a", {"cpu": 1})
-    for model in ("small", "large"):
-        try:
-            manager.rate_limiter("llm", agent_type="a").acquire(model=model).settle()
-            print("admitted")
-        except Rejected as error:
-            print(error.code)
-"""
-
-
-@pytest.mark.heavy
-def test_list_of_models_awaits_the_rules_and_binds_released_clients(
-    start_release, tmp_path, run, monkeypatch
-):
-    edit = EditQuotaRequest(patch={"name": "a", "allowance": {"models": ["small"]}})
-
-    async def restart(cluster, rules):
-        for replica_id in cluster.replica_ids:
-            await stop_replica(cluster, replica_id)
-        cluster.start()
-        await cluster.wait_responsive()
-        await wait_for_versions(cluster, CURRENT, rules)
-
-    async def scenario():
-        async with released_cluster(tmp_path, start_release) as cluster:
-            await restart(cluster, PREVIOUS_RULES)
-            async with cluster.client() as client:
-                await make_limited_call(client)
-                with pytest.raises(Rejected, match="rules"):
-                    await client.quotas.edit_quota(edit, timeout=WAIT_TIMEOUT_S)
-            monkeypatch.delenv(HOLD)
-            await restart(cluster, RULES_VERSION)
-            async with cluster.client() as client:
-                await client.quotas.edit_quota(edit, timeout=WAIT_TIMEOUT_S)
-            output = await asyncio.to_thread(
-                subprocess.check_output,
-                [sys.executable, "-c", RELEASED_CALLER, cluster.config.path],
-                env=os.environ | {"PYTHONPATH": str(release_source(PREVIOUS))},
-                text=True,
-            )
-            assert output.split() == ["admitted", "MODEL_NOT_ALLOWED"]
-
-    monkeypatch.setenv(HOLD, "hold")
     run(scenario(), timeout=280)

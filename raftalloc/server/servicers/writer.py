@@ -128,7 +128,7 @@ class Writer:
             if outcome := find_first_outcome(self._engine.state, origin):
                 return self._repeat(outcome, call)
             version = read_version(self._engine.state, subject)
-            # This can wait for the rollups, so the object may change meanwhile.
+            # This can wait for the log, so the object may change meanwhile.
             command = await self._build_command(resolve(), call)
             if (
                 self._in_flight.find(subject)

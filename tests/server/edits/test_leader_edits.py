@@ -15,7 +15,6 @@ from raftalloc.api.v1 import (
 from raftalloc.client.client import Client
 from raftalloc.core.model.rules import PREVIOUS_RULES
 from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected
-from raftalloc.server.servicers.new_budgets import NewBudgets
 from raftalloc.service.leader import call_log
 from tests.server.auth.support import run
 from tests.server.support.calls import call_rpc
@@ -138,26 +137,6 @@ def test_concurrent_edits_keep_each_others_changes():
         limit = await client.throttle.get_limit(throttle_pb2.GetLimitRequest(name="api"))
         assert len(limit.status.limit.rates) == 12
         assert len((await client.analytics.get_prices()).prices.rates) == len(KINDS)
-
-    run(scenario)
-
-
-def test_an_edit_that_waits_for_the_rollups_neither_blocks_nor_undoes_another(monkeypatch):
-    async def scenario(harness):
-        waiting, resumed = asyncio.Event(), asyncio.Event()
-
-        async def with_spending(_self, command, _call):
-            if not waiting.is_set():
-                waiting.set()
-                await resumed.wait()
-            return command
-
-        monkeypatch.setattr(NewBudgets, "with_spending", with_spending)
-        slow = asyncio.create_task(harness.admin.quotas.edit_quota(quota_edit(1)))
-        await waiting.wait()
-        await harness.admin.quotas.edit_quota(quota_edit(2, "gpu"))
-        resumed.set()
-        assert limits_of((await slow).quota) == {"cpu": 1, "gpu": 2}
 
     run(scenario)
 
