@@ -93,6 +93,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Agents with buckets of their own, per provider": throttle.AGENT_BUCKETS_MAX,
         "Resource prices": costs.PRICES_MAX,
         "Token prices": costs.TOKEN_PRICES_MAX,
+        "Dates in the price list": costs.PRICE_DATES_MAX,
     },
     "Reservations": {
         "Active, counting each node and occurrence": reservations.RESERVATIONS_MAX,

@@ -10,11 +10,13 @@ from importlib.metadata import version
 
 import pytest
 
-from raftalloc import ErrorScope, Priority
+from raftalloc import ErrorScope, Priority, Rejected
+from raftalloc.api.v1.analytics_pb2 import EditPricesRequest
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
+from raftalloc.client.model.prices import parse_discounts
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
 from raftalloc.core.model.rules import PREVIOUS_RULES
@@ -250,4 +252,53 @@ def test_replicas_that_are_killed_as_the_rules_rise_recover(victims, start_relea
             await wait_for_versions(cluster, CURRENT, RULES_VERSION)
             await wait_for_grants(acks, acks.count() + 10)
 
+    run(scenario(), timeout=280)
+
+
+RELEASED_OPERATOR = """
+import sys
+from raftalloc import SyncResourceManager, TokenUsage
+
+with SyncResourceManager(config_path=sys.argv[1], timeout=60) as manager:
+    manager.set_rate_limit("llm", requests="600/min")
+    manager.set_prices({}, token_rates={"llm": {"input_tokens": float(sys.argv[2])}})
+    manager.rate_limiter("llm").acquire().settle(usage=TokenUsage(cache_write=1_000_000))
+    print(manager.analyze_cost().total)
+"""
+
+
+@pytest.mark.heavy
+def test_new_prices_await_the_rules_and_leave_earlier_bills(
+    start_release, tmp_path, run, monkeypatch
+):
+    discount = EditPricesRequest(patch={"token_rates": parse_discounts({"llm": "15%"})})
+
+    async def restart(cluster, rules):
+        for replica_id in cluster.replica_ids:
+            await stop_replica(cluster, replica_id)
+        cluster.start()
+        await cluster.wait_responsive()
+        await wait_for_versions(cluster, CURRENT, rules)
+
+    async def bill_a_cache_write(cluster, input_price):
+        """Use a client of the previous release, and return the bill of all calls."""
+        command = [sys.executable, "-c", RELEASED_OPERATOR, cluster.config.path, str(input_price)]
+        environment = os.environ | {"PYTHONPATH": str(release_source(PREVIOUS))}
+        return float(await asyncio.to_thread(subprocess.check_output, command, env=environment))
+
+    async def scenario():
+        async with released_cluster(tmp_path, start_release) as cluster:
+            assert await bill_a_cache_write(cluster, 4) == 4
+            await restart(cluster, PREVIOUS_RULES)
+            assert await bill_a_cache_write(cluster, 8) == 4 + 8
+            async with cluster.client() as client:
+                with pytest.raises(Rejected, match="rules"):
+                    await client.analytics.edit_prices(discount, timeout=WAIT_TIMEOUT_S)
+            monkeypatch.delenv(HOLD)
+            await restart(cluster, RULES_VERSION)
+            assert await bill_a_cache_write(cluster, 8) == 4 + 8 + 10
+            async with cluster.client() as client:
+                await client.analytics.edit_prices(discount, timeout=WAIT_TIMEOUT_S)
+
+    monkeypatch.setenv(HOLD, "hold")
     run(scenario(), timeout=280)
