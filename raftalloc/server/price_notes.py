@@ -12,6 +12,7 @@ from raftalloc.core.model.accounting.price_history import (
     Entry,
     all_entries,
     in_force,
+    is_discount,
     is_imported,
     key_of,
 )
@@ -35,9 +36,10 @@ async def describe_edit(
     notes = list(_describe_list_precedence(changed, after, now_ms))
     if rollups is None:
         return notes
-    run_task = partial(rollups.run_in_scope, CLUSTER_WIDE, seconds / 2)
     corrected_ms = _find_correction(changed, before, after, now_ms)
     new = _find_new_prices(before, after, now_ms)
+    task_count = bool(new) + (corrected_ms is not None)
+    run_task = partial(rollups.run_in_scope, CLUSTER_WIDE, seconds / max(1, task_count))
     try:
         if corrected_ms is not None:
             old, total = await run_task("totals", corrected_ms, *map(pack_prices, (before, after)))
@@ -48,8 +50,10 @@ async def describe_edit(
             )
         if new:
             since_ms = _last_end_ms(after, new, now_ms)
-            cost, first_ms = await run_task("unbilled", since_ms, now_ms, pack_prices(after))
-            notes += [_describe_unbilled(new, _format_cost(cost, after), first_ms)] if cost else []
+            cost, first_ms, used = await run_task("unbilled", since_ms, now_ms, pack_prices(after))
+            if cost:
+                needed = _select_needed(new, set(map(tuple, used)))
+                notes.append(_describe_unbilled(needed, _format_cost(cost, after), first_ms))
     except RaftallocError, TimeoutError:
         notes.append(
             "the prices are stored, but the usage history could not be read in time; "
@@ -75,7 +79,7 @@ def _find_new_prices(before: PricesSet, after: PricesSet, now_ms: int) -> list[E
     return [
         each
         for key, each in in_force(all_entries(after), now_ms + 1).items()
-        if key not in earlier and each.effective_ms >= now_ms and key[2:3] != (DISCOUNT,)
+        if key not in earlier and each.effective_ms >= now_ms and not is_discount(each)
     ]
 
 
@@ -84,6 +88,18 @@ def _last_end_ms(prices: PricesSet, new: list[Entry], now_ms: int) -> int:
     subjects = {key_of(each)[0] for each in new}
     ends = (each for each in all_entries(prices) if each.is_ended and key_of(each)[0] in subjects)
     return max((each.effective_ms for each in ends if each.effective_ms < now_ms), default=0)
+
+
+def _select_needed(new: list[Entry], used: set[tuple[str, ...]]) -> list[Entry]:
+    """Return the prices that cover unbilled usage. A date on any other could reprice billed usage."""
+    general = {(name, "") for name, _ in used}
+    covering = [
+        each
+        for each in new
+        if key_of(each)[:2] in used
+        or (isinstance(each, TokenPrice) and key_of(each)[:2] in general)
+    ]
+    return covering or new  # Another name of the model may have the price.
 
 
 def _describe_unbilled(new: list[Entry], cost: str, first_ms: int) -> str:

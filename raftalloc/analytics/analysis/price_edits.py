@@ -20,10 +20,12 @@ class UnbilledUsage(NamedTuple):
     Attributes:
         cost: Its cost at the new prices.
         first_ms: The start of the first day with such usage.
+        names: The (kind, node class) of each new price that covers it, and its (provider, model) pairs.
     """
 
     cost: float
     first_ms: int
+    names: list[tuple[str, str]]
 
 
 def total_since(reader: Reader, from_ms: int, prices: PricesSet) -> float:
@@ -38,14 +40,16 @@ def find_unbilled(reader: Reader, from_ms: int, old: PriceTable, new: PriceTable
     pricings = Pricing(old, defaultdict(float)), Pricing(new, defaultdict(float))
     costs = [each for each in _list_costs(history, *pricings) if each.cost > 0]
     first_ms = min((each.first_ms for each in costs), default=0)
-    return UnbilledUsage(sum(each.cost for each in costs), max(first_ms, from_ms))
+    names = sorted({name for each in costs for name in each.names})
+    return UnbilledUsage(sum(each.cost for each in costs), max(first_ms, from_ms), names)
 
 
 def _list_costs(history: History, old: Pricing, new: Pricing) -> Iterator[UnbilledUsage]:
     for row in history.rows(("allocated", "reserved"), (KIND, PRICE_CLASS), DAY_MS):
         kind, label = row.group
         if not old.has_rate(kind, label):
-            yield UnbilledUsage(new.resource(kind, label, sum(row.values)), row.start_ms)
+            cost = new.resource(kind, label, sum(row.values))
+            yield UnbilledUsage(cost, row.start_ms, list(new.matches(kind, label)))
     by_day = defaultdict(list)
     for row in history.rows(BILL_MEASURES, BILL_DIMENSIONS, DAY_MS):
         by_day[row.start_ms].append((row.group, row.values))
@@ -53,9 +57,8 @@ def _list_costs(history: History, old: Pricing, new: Pricing) -> Iterator[Unbill
         for (_, provider, model), bill in collect_bills(rows).items():
             before = _price_calls(old, provider, model, bill)
             if before.incomplete:
-                yield UnbilledUsage(
-                    _price_calls(new, provider, model, bill).api - before.api, day_ms
-                )
+                cost = _price_calls(new, provider, model, bill).api - before.api
+                yield UnbilledUsage(cost, day_ms, [(provider, model)])
 
 
 def _price_calls(

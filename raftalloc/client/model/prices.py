@@ -23,7 +23,7 @@ LIST: Final = "list"
 DISCOUNT: Final = "discount"
 """The `TokenRate.dimension` of a discount on those."""
 ENDED: Final = "ended"
-"""In a file, stands in place of a price from the date on which it ends."""
+"""In a file, stands in place of a price from the date on which it ends. It is also the source of an ended import."""
 FROM: Final = " from "
 """Joins an imported price and its source, as in `2.5 from openai`."""
 
@@ -153,6 +153,7 @@ def _parse_table(
                 provider=check_name(provider, field="token_rates"),
                 dimension=LIST,
                 source=check_name(str(price), field=f"{field}.{key}"),
+                is_ended=price == ENDED,
             )
         else:
             amount, _, source = price.partition(FROM) if isinstance(price, str) else (price, "", "")

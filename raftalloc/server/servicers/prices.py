@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
-NOTES_SHARE: Final = 0.6
+NOTES_SHARE: Final = 0.8
 """The part of its timeout for which an edit waits for the rollups, so that the reply still arrives."""
 NOTES_SECONDS_MAX: Final = 30.0
 

@@ -30,7 +30,7 @@ from raftalloc.client.model.usage import parse_rates
 from raftalloc.client.stubs.billing_days import resolve_billing_time
 from raftalloc.core.model.accounting.billing import BILLED_DIMENSIONS
 from raftalloc.core.model.accounting.costs import LIST
-from raftalloc.core.model.quantities import display_unit
+from raftalloc.core.model.quantities import BASE_KINDS, base_kind, display_unit
 from raftalloc.core.model.quotas.calendars import format_utc
 from raftalloc.errors import InvalidRequest
 from raftalloc.runtime.system import SystemClock
@@ -262,8 +262,10 @@ def _parse_word(word: str, model: str) -> Price:
     name, sign, amount = word.rpartition("=")
     if not sign:
         raise InvalidRequest("NAME=PRICE", f"{quote(word)} has no price", _EXAMPLE)
-    if name.endswith(f":{DISCOUNT}"):
-        raise InvalidRequest(name, "is not a price", "use --discount, as in --discount openai=15%")
+    if amount.endswith("%"):
+        raise InvalidRequest(
+            name, f"{quote(amount)} is not a price", "use --discount, as in --discount openai=15%"
+        )
     return _parse(name, amount, model)
 
 
@@ -278,7 +280,8 @@ def _parse_discount(word: str) -> Price:
 
 def _parse_name(name: str, model: str) -> Price:
     provider, _, dimension = name.rpartition(":")
-    if provider and dimension in (LIST, DISCOUNT):
+    is_class = base_kind(provider) in BASE_KINDS
+    if provider and dimension in (LIST, DISCOUNT) and not is_class:
         return analytics_pb2.TokenRate(provider=provider, dimension=dimension, model=model)
     return _parse(name, "0", model)
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.model.accounting.billing import INPUT, OUTPUT
-from raftalloc.core.model.accounting.costs import LIST, Price, PricesSet, TokenPrice
+from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, Price, PricesSet, TokenPrice
 from raftalloc.core.model.quotas.periods import TOKENS
 
 type Entry = Price | TokenPrice
@@ -22,6 +22,10 @@ def all_entries(prices: PricesSet) -> list[Entry]:
 
 def is_imported(entry: Entry) -> bool:
     return isinstance(entry, TokenPrice) and bool(entry.source)
+
+
+def is_discount(entry: Entry) -> bool:
+    return isinstance(entry, TokenPrice) and entry.dimension == DISCOUNT
 
 
 def key_of(entry: Entry) -> Key:

@@ -6,12 +6,13 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.model.accounting.billing import INPUT, OUTPUT
-from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, Price, TokenPrice
+from raftalloc.core.model.accounting.costs import LIST, Price, TokenPrice
 from raftalloc.core.model.accounting.price_history import (
     Entry,
     Key,
     belongs_to,
     in_force,
+    is_discount,
     is_imported,
     key_of,
     replaced_parts,
@@ -39,10 +40,9 @@ class PriceHistory:
         self.has_layers = has_layers
         self._by_usage: defaultdict[Key, dict[Slot, Entry]] = defaultdict(dict)
         self._add(entries)
-        self._started = {
-            usage_of(each) for each in work.counted(self, 3) if each.effective_ms <= now_ms
-        }
-        self.is_first = all(name[-1] == DISCOUNT for name in self._started)
+        started = [each for each in work.counted(self, 3) if each.effective_ms <= now_ms]
+        self._started = set(map(usage_of, started))
+        self.is_first = all(map(is_discount, started))
 
     def __iter__(self) -> Iterator[Entry]:
         return (each for related in self._by_usage.values() for each in related.values())
@@ -96,7 +96,7 @@ class PriceHistory:
         if isinstance(entry, Price) or entry.effective_ms >= self.now_ms or not self.has_layers:
             return entry
         until_ms = self.now_ms
-        if not (entry.source or entry.is_ended or entry.dimension == DISCOUNT):
+        if not (entry.source or entry.is_ended or is_discount(entry)):
             # Callers that knew an earlier own price have left its tokens out of their costs already.
             earlier = in_force(self._related(entry), entry.effective_ms).get(key_of(entry))
             if isinstance(earlier, TokenPrice):

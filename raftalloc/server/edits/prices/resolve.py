@@ -1,9 +1,9 @@
 """Resolve a patch of the price list."""
 
 from dataclasses import dataclass, field, replace
-from typing import Final
 
 from raftalloc.api.v1.analytics_pb2 import PriceImport, PriceList, PricePatch
+from raftalloc.client.model.prices import ENDED
 from raftalloc.core.model.accounting.costs import (
     LIST,
     LIST_CURRENCIES,
@@ -28,8 +28,6 @@ from raftalloc.server.edits.prices.imports import merge_import, summarize_import
 from raftalloc.server.edits.prices.merge import PriceHistory, usage_of, value_of
 from raftalloc.server.status import UNKNOWN_PRICE
 from raftalloc.values.zones import parse_zone, utc_day_start_ms
-
-_ANY_SOURCE: Final = "any"
 
 
 @dataclass(slots=True)
@@ -61,7 +59,7 @@ def resolve_prices(
             _delete(history, name)
     if patch.delete_imported:
         for provider in sorted({each.provider for each in stored.token_prices if each.source}):
-            history.end(TokenPrice(provider, LIST, 0, source=_ANY_SOURCE))
+            history.end(TokenPrice(provider, LIST, 0, source=ENDED))
     given = costs.parse_price_list(PriceList(rates=patch.rates, token_rates=patch.token_rates))
     entries = day.match(_without_present_lists(given, stored, history), usage_of)
     history.merge(entries, from_file=patch.from_file or prune, prune=prune)
@@ -78,7 +76,7 @@ def resolve_prices(
 
 def _delete(history: PriceHistory, name: Entry) -> None:
     if isinstance(name, TokenPrice) and name.dimension == LIST:
-        name = replace(name, source=_ANY_SOURCE)
+        name = replace(name, source=ENDED)
     if not history.end(name):
         date = f" at {format_utc(name.effective_ms)}" if name.effective_ms else ""
         message = f"{validation.quote(costs.describe_name(name))} has no price{date}"

@@ -42,7 +42,8 @@ def test_currency_is_fixed_once_usage_is_billed_unless_it_is_corrected(cli, repl
 def test_new_price_applies_from_now_and_its_advice_bills_the_past(cli, replica):
     cli("price set cpu=1")
     use(replica, output=MILLION)
-    warning = " ".join(cli("price set bill:output_tokens=12").stderr.split())
+    warning = " ".join(cli("price set bill:output_tokens=12 cpu:spot=3").stderr.split())
+    assert "set bill:output_tokens again" in warning
     assert "would cost 12.00" in warning
     assert use(replica, output=MILLION) == pytest.approx(12)
     option = re.search(r"`(--effective \S+)`", warning)[1]
@@ -114,6 +115,21 @@ def test_discount_lowers_list_prices_from_now_and_no_own_price(cli, replica):
 )
 def test_invalid_discount_names_its_cause(cli, option, cause):
     assert cause in cli(f"price set --discount {option}", 2).stderr
+
+
+def test_class_may_be_named_discount(cli, replica):
+    cli("price set gpu:discount=1")
+    assert [each.node_class for each in replica.get_prices().rates] == ["discount"]
+    cli("price delete gpu:discount")
+    assert not replica.get_prices().rates
+
+
+def test_export_keeps_the_scheduled_end_of_an_import(cli):
+    cli("price import openai gpt-4o")
+    cli("price delete openai:list --effective 2099-01-01")
+    Path("export.yaml").write_text(cli("export config").stdout)
+    assert "list: ended" in Path("export.yaml").read_text()
+    cli("diff --all --prune --exit-code export.yaml")
 
 
 def test_prices_that_cover_less_than_they_name_say_so(cli):
