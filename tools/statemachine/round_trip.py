@@ -15,6 +15,8 @@ from raftalloc.config.writer import to_yaml
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.cluster.access import LOCAL, NO_ROLE
+from raftalloc.server.edits.prices.merge import value_of
+from raftalloc.core.model.accounting.price_history import all_entries, key_of
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, RegisterNode, SwitchRules
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
@@ -93,7 +95,9 @@ def _empty_cluster(source: State) -> State:
 def _stored_settings(state: State) -> Iterator[tuple[str, object]]:
     """Yield each object's name and record, without the fields that only tell when it was made."""
     yield "queue", state.queue.settings
-    yield "prices", state.prices
+    prices = state.prices
+    history = [(key_of(each), each.effective_ms, value_of(each)) for each in all_entries(prices)]
+    yield "prices", (history, prices.currency, prices.timezone)
     quotas = state.quotas
     for row in quotas.configured_rows():
         name = quotas.names[row]

@@ -823,9 +823,15 @@ class Workload:
         tokens = costs.TokenPrice(PROVIDER, self.pick("tokens", "tokens", "input_tokens"), 10**13)
         if self.state.rules.costed_calls and self.uses("costed calls", 0.7):
             tokens = replace(tokens, dimension=costs.LIST, picos=0, source="openai")
+        token_prices = (tokens,)
+        if self.state.rules.layered_prices and self.uses("price history", 0.7):
+            later = self.pick(later, replace(later, picos=0, is_ended=True))
+            discount = costs.TokenPrice(PROVIDER, costs.DISCOUNT, 15 * 10**10, "", later.effective_ms)
+            own = costs.TokenPrice(PROVIDER, "output_tokens", 10**12, "large")
+            token_prices = (discount, tokens, own)[self.pick(0, 1) : self.pick(2, 3)]
         return costs.SetPrices(
             (costs.Price("cpu", "", 10**12), later)[: self.pick(1, 2)],
-            (tokens,),
+            token_prices,
             "USD",
             "Asia/Kolkata",
             self._prices_digest(),
