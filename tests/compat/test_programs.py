@@ -1,7 +1,8 @@
 """Users' programs give their stated results, and the same ones as in the previous release.
 
-The programs are in `programs/`, and the wanted differences in `programs/differences.py`. The runs on the release
-are heavy tests. `scripts/compare-programs` runs them all.
+The programs are in `programs/`, and the wanted differences and known faults in `programs/differences.py`. Each runs
+alone, and again beside `programs/neighbour.py`. That second run and the runs on the release are heavy tests.
+`scripts/compare-programs` runs them all.
 """
 
 import asyncio
@@ -19,7 +20,8 @@ import pytest
 from raftalloc import ResourceManager, SyncResourceManager, __version__
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.config import load_config
-from tests.compat.programs.differences import check, compare
+from tests.compat.programs import neighbour
+from tests.compat.programs.differences import BESIDE, KNOWN_FAULTS, check, compare
 from tests.compat.user import VERSIONS, WORKING_TREE, User, source_of
 from tests.server.support.lossy_proxy import LossyProxy
 from tools.support.releases import LATEST_RELEASE, ROOT, extract
@@ -29,6 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 SUBJECTS = (
     "acquire",
+    "losses",
     "requires",
     "web",
     "placement",
@@ -39,6 +42,7 @@ SUBJECTS = (
     "jobs",
     "proxy",
     "workstation",
+    "cards",
 )
 ALLOCATORS = {
     "endpoints": "cluster",
@@ -59,7 +63,7 @@ ALLOCATORS = {
 
 
 def find_groups():
-    """Yield the stated results of each subject's programs, with the heavy ones in a group of their own."""
+    """Yield the stated results of each subject's programs, in groups: quick, heavy, and beside the neighbour."""
     for subject in SUBJECTS:
         members = vars(import_module(f"tests.compat.programs.{subject}"))
         statements = {
@@ -71,9 +75,14 @@ def find_groups():
             yield pytest.param(quick, id=subject)
         if long := {name: each.result for name, each in statements.items() if each.heavy}:
             yield pytest.param(long, id=f"{subject}-long", marks=pytest.mark.heavy)
+        if second := {
+            name + BESIDE: each.result for name, each in statements.items() if not each.only_alone
+        }:
+            yield pytest.param(second, id=f"{subject}-neighbour", marks=pytest.mark.heavy)
 
 
-each_group = pytest.mark.parametrize("stated", list(find_groups()))
+GROUPS = list(find_groups())
+each_group = pytest.mark.parametrize("stated", GROUPS)
 each_version = pytest.mark.parametrize("version", VERSIONS)
 
 
@@ -83,14 +92,24 @@ def read_config(owner):
 
 @pytest.fixture(scope="module")
 def owner_of(tmp_path_factory):
-    """`owner_of(version)` returns a user who has started that version's cluster in the current directory."""
+    """`owner_of(version)` returns a user who has started that version's cluster in the current directory.
+
+    The runs beside the neighbour have a cluster of their own, because programs leave keys and budgets behind.
+    """
+
+    def start(version, *, has_neighbour=False):
+        return start_once(version, has_neighbour)
 
     @cache
-    def start(version):
+    def start_once(version, has_neighbour):
         source_of(version)  # Skips the test if the release is missing.
         home, directory, scratch = map(tmp_path_factory.mktemp, ("home", "project", "examples"))
         examples = ROOT if version == WORKING_TREE else extract(version, scratch, path="examples")
-        user = User(version, home, directory, variables={"HOLD": f"{examples}/examples/hold.sh"})
+        variables = {
+            "HOLD": f"{examples}/examples/hold.sh",
+            neighbour.VARIABLE: "1" if has_neighbour else "",
+        }
+        user = User(version, home, directory, variables=variables)
         (directory / "settings.yaml").write_text("queue: {backfill_depth: 2}")
         stack.callback(user.command, "down")
         user.command("up --detach --any-ports -n 1 --config settings.yaml")
@@ -111,9 +130,10 @@ def results_of(owner_of, program):
         if names[0].startswith("proxy."):
             program("curl")
             program("jq")
-        owner = owner_of(version)
+        owner = owner_of(version, has_neighbour=names[0].endswith(BESIDE))
         user = replace(owner, endpoints=",".join(read_config(owner).endpoints()))
-        imported, *results = user.run("connections.version", *names)
+        programs = [name.removesuffix(BESIDE) for name in names]
+        imported, *results = user.run("connections.version", *programs)
         assert imported == (__version__ if version == WORKING_TREE else version)
         return dict(zip(names, results, strict=True))
 
@@ -146,6 +166,25 @@ def test_comparison_prints_a_wanted_difference(capfd):
 def test_comparison_fails_unless_the_list_is_exact(previous, wanted, capsys):
     with pytest.raises(pytest.fail.Exception, match=f"job: {previous} in .*, now 69"):
         compare({"job": previous}, {"job": 69}, capsys, wanted)
+
+
+@pytest.mark.parametrize(("result", "message"), [(0, "is fixed"), (1, "its known fault gives 75")])
+def test_known_fault_must_give_its_listed_result(result, message, capsys):
+    known = {"job": (75, "a fault")}
+    check(WORKING_TREE, {"job": 75}, {"job": 0}, capsys, known)
+    with pytest.raises(pytest.fail.Exception, match=message):
+        check(WORKING_TREE, {"job": result}, {"job": 0}, capsys, known)
+
+
+def test_entry_for_the_second_run_does_not_cover_the_first(capsys):
+    known = {f"job{BESIDE}": (75, "a fault")}
+    check(WORKING_TREE, {f"job{BESIDE}": 75}, {f"job{BESIDE}": 0}, capsys, known)
+    with pytest.raises(pytest.fail.Exception, match="should give 0"):
+        check(WORKING_TREE, {"job": 75}, {"job": 0}, capsys, known)
+
+
+def test_each_known_fault_names_a_program():
+    assert KNOWN_FAULTS.keys() <= {name for group in GROUPS for name in group.values[0]}
 
 
 @pytest.mark.heavy

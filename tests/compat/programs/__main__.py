@@ -1,7 +1,8 @@
 """Run users' programs, which use only the documented API, and print their results as JSON.
 
 `python -m tests.compat.programs SUBJECT.NAME[=MANAGER_ARGUMENTS]...` uses the raftalloc that is first on
-PYTHONPATH. Each subject is a module of this folder. See `tests/compat/test_programs.py`.
+PYTHONPATH. Each subject is a module of this folder. With BESIDE_NEIGHBOUR=1, the programs run beside
+`neighbour.py`. See `tests/compat/test_programs.py`.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from contextlib import ExitStack, chdir, redirect_stdout
 from importlib import import_module
 
 from raftalloc import SyncResourceManager
+from tests.compat.programs import neighbour
 
 _TIMEOUT_S = 90
 
@@ -37,7 +39,10 @@ def run(path, arguments="{}"):
                 stack.enter_context(chdir(tempfile.mkdtemp(prefix=name, dir=".")))
                 if statement.embedded:
                     options["data_dir"] = "data"
-            result = program(stack.enter_context(SyncResourceManager(**options)))
+            manager = stack.enter_context(SyncResourceManager(**options))
+            if statement and neighbour.is_present():
+                stack.enter_context(neighbour.beside(manager, embedded=statement.embedded))
+            result = program(manager)
             return asyncio.run(result) if asyncio.iscoroutine(result) else result
     except (Exception, TimedOut) as error:  # noqa: BLE001 - an error is a result to compare
         print(f"{path} raised:", file=sys.stderr)

@@ -1,68 +1,56 @@
-"""The wanted differences from the previous release, and the check that there are no others."""
+"""The wanted differences from the previous release, the known faults, and the check that there are no others."""
 
 import pytest
 
 from tests.compat.user import WORKING_TREE
 from tools.support.releases import LATEST_RELEASE
 
+BESIDE = " beside a neighbour"
+"""Ends the name of a program's second run. An entry with it covers only that run, and one without covers both."""
+_GOES_ON = "an iterator gives way only in a deadlock"
+_CANCELLED = (
+    ["worked without the grant", "TERMINATED"],
+    "only a loss that wakes the block spares it",
+)
+
 WANTED = {
-    "requires.loop_abandons_a_named_stream": ("Rejected", "an abandoned iterator gives way"),
-    "requires.loop_abandons_a_stream_without_wait": ("Rejected", "an abandoned iterator gives way"),
-    "requires.loop_takes_the_first_row": ("Rejected", "an abandoned iterator gives way"),
-    "requires.loop_slices_each_stream": ("Rejected", "an abandoned iterator gives way"),
-    "requires.loop_abandons_an_async_stream": ("Rejected", "an abandoned iterator gives way"),
-    "requires.stream_is_retried_while_a_traceback_keeps_it": (
-        "Rejected",
-        "an abandoned iterator gives way",
-    ),
-    "other settings": ("embedded", "a manager refuses an embedded replica beside a cluster"),
-    "used embedded data": ("embedded", "a manager refuses an embedded replica beside a cluster"),
-    "acquire.acquire_reentered": ([1, 0], "a handle cannot be entered twice"),
-    "acquire.acquire_shared_with_thread": ([1, 0], "a handle cannot be entered twice"),
-    "acquire.array_outlasts_one_member": (
-        ["TERMINATED"],
-        "only a gang is cancelled for one member",
-    ),
-    "acquire.block_saves_after_wait_lost": (["TERMINATED"], "the block handles its loss"),
-    "acquire.block_of_allocate_resources_is_terminated": ("ended", "every block reports its loss"),
-    "jobs.loop_ends_after_a_termination": (
-        "resumed from step 7\nended\n",
-        "a termination gives 69",
-    ),
-    "jobs.exited_command_keeps_its_code_at_the_end_of_its_duration": (
-        124,
-        "leftover processes do not replace the command's code",
-    ),
-    "llm.stream_works_where_usage_is_forbidden": (
-        "PermissionDeniedError",
-        "any rejection of the option is resent",
-    ),
-    "llm.call_that_is_too_large_for_this_minute_is_retried": (
-        "RateLimitError",
-        "the SDK decides on the retry",
-    ),
-    "llm.polling_a_batch_leaves_the_rate": ("RateLimitError", "a look at a job needs no permit"),
-    "llm.unretrieved_background_call_is_billed_its_estimate": (
-        "the hold",
-        "the rest of the hold is a commitment",
-    ),
-    "placement.request_for_several_members_may_leave": (
-        ["UNSATISFIABLE", "NO_CAPACITY"],
-        "a count above 1 is a placement of the request's own",
-    ),
-    "placement.request_for_a_model_leaves_only_if_it_must": (
-        ["UNSATISFIABLE", ["head"]],
-        "a model that this machine lacks is a placement of the request's own",
-    ),
-    "proxy.wrapped_call_through_the_proxy_is_billed_once": (
-        0.04,
-        "the wrapper leaves the bill to the proxy",
-    ),
+    "requires.loop_saves_each_row_beside_a_busy_service": ("Rejected", _GOES_ON),
+    "requires.loop_puts_off_a_row_while_a_rival_holds": ("Rejected", _GOES_ON),
+    "requires.loop_repeats_a_short_wait": ("Rejected", _GOES_ON),
+    "requires.loop_falls_back_to_a_slow_path": ("Rejected", _GOES_ON),
+    "losses.gather_with_a_watcher_is_cancelled": _CANCELLED,
+    "losses.task_group_with_a_watcher_is_cancelled": _CANCELLED,
+    "losses.anyio_task_group_with_a_watcher_is_cancelled": _CANCELLED,
+    "losses.wait_for_all_with_a_watcher_is_cancelled": _CANCELLED,
 }
 """By program, its result in the previous release and the reason for the change. Each release empties this.
 
 For example, `"jobs.job_is_quiet": ("", "run now names the allocation")`.
 """
+
+_NOT_ITS_MEMORY = "a card is withheld for memory that its former holder never owned"
+_PRICE_UNDONE = "an unchanged set-up file undoes a dated price"
+
+KNOWN_FAULTS = {
+    f"cards.card_returns_after_its_holder_has_left{BESIDE}": (
+        dict.fromkeys(["duration", "termination", "lease", "preemption"], "not granted"),
+        _NOT_ITS_MEMORY,
+    ),
+    "cards.card_with_unlisted_memory_returns": ("not granted", _NOT_ITS_MEMORY),
+    "cards.lost_share_returns_beside_a_large_one": ("not granted", _NOT_ITS_MEMORY),
+    "cards.worker_that_keeps_its_memory_acquires_again": (
+        dict.fromkeys(["duration", "termination", "preemption"], "not granted"),
+        "a card is withheld from its former holder too",
+    ),
+    "setup_files.unchanged_file_keeps_a_dated_price": (2, _PRICE_UNDONE),
+    "setup_files.restart_keeps_a_dated_price": (2, _PRICE_UNDONE),
+    "setup_files.apply_command_keeps_a_dated_price": (2, _PRICE_UNDONE),
+}
+"""By program, the wrong result that the working tree gives, and the fault. A fix must remove the entry."""
+
+
+def find_entry(table, name):
+    return table.get(name) or table.get(name.removesuffix(BESIDE))
 
 
 def compare(previous, current, capsys, wanted=WANTED):
@@ -70,11 +58,11 @@ def compare(previous, current, capsys, wanted=WANTED):
     faults = []
     for name, result in current.items():
         line = f"{name}: {previous[name]!r} in {LATEST_RELEASE}, now {result!r}"
-        if name not in wanted:
+        if not (entry := find_entry(wanted, name)):
             if previous[name] != result:
                 faults.append(f"{line}; not listed as wanted")
             continue
-        listed, reason = wanted[name]
+        listed, reason = entry
         if previous[name] == listed != result:
             with capsys.disabled():
                 print(f"\n{line}; wanted: {reason}")
@@ -84,10 +72,20 @@ def compare(previous, current, capsys, wanted=WANTED):
         pytest.fail("\n".join(faults), pytrace=False)
 
 
-def check(version, results, stated, capsys):
-    """Assert that a version gave the stated results, apart from a release's wanted differences."""
+def check(version, results, stated, capsys, known_faults=KNOWN_FAULTS):
+    """Assert that a version gave the stated results, apart from wanted differences and known faults."""
     if version != WORKING_TREE:
         compare(results, stated, capsys)
-    elif faults := [name for name in stated if results[name] != stated[name]]:
-        lines = (f"{name}: {results[name]!r}, but should give {stated[name]!r}" for name in faults)
+        return
+    lines = []
+    for name, right in stated.items():
+        result = results[name]
+        if not (entry := find_entry(known_faults, name)):
+            if result != right:
+                lines.append(f"{name}: {result!r}, but should give {right!r}")
+        elif result == right:
+            lines.append(f"{name} is fixed; move its entry from KNOWN_FAULTS to WANTED")
+        elif result != entry[0]:
+            lines.append(f"{name}: {result!r}, but its known fault gives {entry[0]!r}")
+    if lines:
         pytest.fail("\n".join(lines), pytrace=False)

@@ -3,6 +3,7 @@
 import json
 
 from raftalloc import TokenUsage
+from tests.compat.programs.neighbour import RIVAL
 from tests.compat.programs.support import bill, command, gives, spent, use_tokens
 
 MILLION = 1_000_000
@@ -95,7 +96,8 @@ def moved_quota_leaves_its_past_with_the_old_team(manager):
     manager.set_quota("labeling", parent="speech")
     for _ in range(2):
         use_tokens(manager, "labeling", input_tokens=MILLION)
-    teams = {each.group: each.total for each in manager.analyze_cost(by="team").groups}
+    groups = manager.analyze_cost(by="team").groups
+    teams = {each.group: each.total for each in groups if each.group != RIVAL}
     return {"teams": teams, "total": bill(manager)}
 
 

@@ -1,14 +1,18 @@
 """Programs whose functions are decorated with `requires`."""
 
 import asyncio
+import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, closing, contextmanager
 from io import StringIO
 from itertools import islice
 
-from raftalloc import current_allocation
-from tests.compat.programs.support import AGENT, CORE, HELD_THEN_RELEASED, gives, held
+from raftalloc import Rejected, current_allocation
+from tests.compat.programs.neighbour import rival
+from tests.compat.programs.support import AGENT, CORE, HELD_THEN_RELEASED, gives, held, try_acquire
+
+CONNECTION = {"db_connections": 1, "agent_id": AGENT}
 
 
 @gives(HELD_THEN_RELEASED)
@@ -367,3 +371,70 @@ def function_reads_its_card(manager):
     alone = device()
     with manager.acquire(gpu=1, agent_id="rival"):
         return alone, device()
+
+
+def open_database(manager):
+    """Register two connections. Return a function whose iterator over three rows holds one."""
+    manager.register_node("postgres", {"db_connections": 2}, provider=True)
+    return manager.requires(**CONNECTION, wait=True)(lambda: (row for row in range(3)))
+
+
+@gives([0, 1, 2], embedded=True)
+def loop_saves_each_row_beside_a_busy_service(manager):
+    rows, saved = open_database(manager), []
+    save = manager.requires(**CONNECTION, wait=True)(lambda row: saved.append(row))
+    with rival(manager, {"db_connections": 1}, "service", jobs=9):
+        for row in rows():
+            save(row)
+    return saved
+
+
+@gives(["put off", "saved", "saved"], embedded=True)
+def loop_puts_off_a_row_while_a_rival_holds(manager):
+    rows, steps = open_database(manager), []
+    save = manager.requires(**CONNECTION)(lambda: "saved")
+    other = manager.acquire(db_connections=1, agent_id="rival")
+    for _ in rows():
+        try:
+            steps.append(save())
+        except Rejected:
+            steps.append("put off")
+            other.release()
+    return steps
+
+
+@gives(["timed out", 0, 1, 2], embedded=True)
+def loop_repeats_a_short_wait(manager):
+    rows, steps = open_database(manager), []
+    other = manager.acquire(db_connections=1, agent_id="rival")
+    for row in rows():
+        while try_acquire(manager, **CONNECTION, wait="1s") != "granted":
+            steps.append("timed out")
+            other.release()
+        steps.append(row)
+    return steps
+
+
+@gives(["slow path"] * 3, embedded=True)
+def loop_falls_back_to_a_slow_path(manager):
+    def process():
+        is_granted = try_acquire(manager, cpu=3, agent_id=AGENT) == "granted"
+        return "fast path" if is_granted else "slow path"
+
+    manager.register_node("box", {"cpu": 4})
+    rows = manager.requires(**CORE)(lambda: read_rows(manager))
+    with manager.acquire(cpu=2, agent_id="rival"):
+        return [process() for _ in rows()]
+
+
+@gives([[0, 1, 2]] * 2, embedded=True)
+def two_threads_each_abandon_a_stream(manager):
+    def read_twice(_):
+        abandoned = rows()
+        next(abandoned)
+        both_hold.wait()
+        return list(rows())
+
+    rows, both_hold = open_database(manager), threading.Barrier(2, timeout=60)
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(read_twice, range(2)))

@@ -19,9 +19,10 @@ class Statement:
     result: object
     embedded: bool
     heavy: bool
+    only_alone: bool
 
 
-def gives(result, *, embedded=False, heavy=False):
+def gives(result, *, embedded=False, heavy=False, only_alone=False):
     """Mark a function of a manager as a program. It runs in an empty directory.
 
     Args:
@@ -29,10 +30,11 @@ def gives(result, *, embedded=False, heavy=False):
         embedded: Give it an empty embedded replica. Otherwise it shares a cluster whose only node is this
             machine, with one core, and must leave that core free.
         heavy: Only heavy tests run it. It takes seconds, or is a variant of another program that reads a bill.
+        only_alone: Do not run it again beside the neighbour, because it sets up that party itself.
     """
 
     def mark(function):
-        function.statement = Statement(result, embedded, heavy)
+        function.statement = Statement(result, embedded, heavy, only_alone)
         return function
 
     return mark

@@ -10,9 +10,18 @@ from unittest import mock
 
 from raftalloc import SyncResourceManager
 from tests.agent.fake_nvml import SharedDriver
+from tests.compat.programs.neighbour import residents
 from tests.compat.programs.support import AGENT, command, gives, try_acquire
 
 CONFIG = "local/group.toml"
+
+
+def fill(driver, name, *processes):
+    """Make a card's memory that of the processes and of any resident. Each is (ID, command, MiB)."""
+    processes = [*processes, *residents()]
+    used_mib = sum(mib for *_, mib in processes)
+    pids = [pid for pid, *_ in processes]
+    driver.set(f"GPU-{name}", used_mib=used_mib, pids=pids, process_details=processes)
 
 
 @contextmanager
@@ -20,7 +29,8 @@ def running_cluster(**cards):
     """Register this machine with the named cards. Yield a manager and the driver."""
     driver = SharedDriver("driver")
     for name, readings in cards.items():
-        driver.set(f"GPU-{name}", **readings)
+        fill(driver, name)
+        driver.set(f"GPU-{name}", **{"memory_mib": 24_576} | readings)
     own = {"RAFTALLOC_ENDPOINTS": "", "XDG_CONFIG_HOME": str(Path("home").absolute())}
     with mock.patch.dict(os.environ, driver.environment() | own):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
@@ -37,7 +47,7 @@ def list_idle(duration):
     return sorted(each["agent_id"] for each in listed["allocations"])
 
 
-@gives(["1", "0"], heavy=True)
+@gives(["1", "0"], heavy=True, only_alone=True)
 def card_of_a_desktop_is_granted_last(_):
     with running_cluster(desktop={"busy": 30, "used_mib": 2000}, spare={}) as (manager, _):
         grants = [manager.acquire(gpu=1, agent_id=AGENT) for _ in range(2)]
@@ -53,7 +63,7 @@ def only_the_forgotten_notebook_is_listed_as_idle(_):
             driver.set(f"GPU-{name}", busy=None)
         grants = [manager.acquire(gpu=1, agent_id=name) for name in names]
         assert [each.gpus[0].index for each in grants] == ["0", "1", "2", "3"]
-        driver.set("GPU-notebook", used_mib=70_000)
+        fill(driver, "notebook", (os.getpid(), "python", 18_000))
         for _ in range(2):
             time.sleep(19.6)
             driver.set("GPU-server", busy=100)
