@@ -10,8 +10,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
+from tempfile import NamedTemporaryFile
 
-from raftalloc import ResourceRequest
+from raftalloc import ResourceRequest, Terms, Toleration
 from raftalloc.api.v1.allocator_pb2 import ListRequest, ReleaseRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from tests.compat.programs.support import command
@@ -20,6 +21,11 @@ VARIABLE = "BESIDE_NEIGHBOUR"
 RIVAL = "neighbour"
 RESIDENT = (4242, "model-server", 5_000)
 """The process ID, command and MiB of a process that uses every card from before the cluster starts."""
+_FLEET = f"""
+nodes:
+  {RIVAL}: {{cpu: 1, gpu: 1, gpu_model: K80, attributes: {{hostname: {RIVAL}}}, taints: {{owner: {RIVAL}}}}}
+"""
+"""Without the taint, a program's pending request could get the node between two turns."""
 _RESOURCES = {"cpu": 1, "gpu": 1}
 _BACKLOG = 2
 _TURN_S = 0.3
@@ -43,9 +49,11 @@ def beside(manager, *, embedded):
         manager.update_prices({"memory": 0.02}, effective=_PRICE_DATE)
     else:
         _set_prices_by_command()
-    manager.register_node(RIVAL, {"cpu": 1}, devices=["K80"], attributes={"hostname": RIVAL})
-    # A program's urgent request must not take the rival's node.
-    with rival(manager, _RESOURCES, constraints=[f"hostname={RIVAL}"], non_preemptible=True):
+    with NamedTemporaryFile("w", suffix=".yaml") as file:
+        print(_FLEET, file=file, flush=True)
+        manager.apply_config(file.name)
+    terms = Terms(tolerations=[Toleration("owner")])
+    with rival(manager, _RESOURCES, constraints=[f"hostname={RIVAL}"], terms=terms):
         yield
 
 
