@@ -8,6 +8,7 @@ from tools.support.releases import LATEST_RELEASE
 BESIDE = " beside a neighbour"
 """Ends the name of a program's second run. An entry with it covers only that run, and one without covers both."""
 _GOES_ON = "an iterator gives way only in a deadlock"
+_PRICE_KEPT = (2, "an unchanged set-up file keeps a dated price")
 _CANCELLED = (
     ["worked without the grant", "TERMINATED"],
     "only a loss that wakes the block spares it",
@@ -22,6 +23,12 @@ WANTED = {
     "losses.task_group_with_a_watcher_is_cancelled": _CANCELLED,
     "losses.anyio_task_group_with_a_watcher_is_cancelled": _CANCELLED,
     "losses.wait_for_all_with_a_watcher_is_cancelled": _CANCELLED,
+    "setup_files.unchanged_file_keeps_a_dated_price": _PRICE_KEPT,
+    "setup_files.restart_keeps_a_dated_price": _PRICE_KEPT,
+    "setup_files.apply_command_keeps_a_dated_price": _PRICE_KEPT,
+    "prices.billed_currency_is_fixed": (["EUR", 2], "only a correction relabels a closed bill"),
+    "prices.removed_price_keeps_its_bill": (0, "a price ends from now"),
+    "prices.late_price_leaves_the_past": (2, "only a cluster's first prices cover its past"),
 }
 """By program, its result in the previous release and the reason for the change. Each release empties this.
 
@@ -29,7 +36,6 @@ For example, `"jobs.job_is_quiet": ("", "run now names the allocation")`.
 """
 
 _NOT_ITS_MEMORY = "a card is withheld for memory that its former holder never owned"
-_PRICE_UNDONE = "an unchanged set-up file undoes a dated price"
 
 KNOWN_FAULTS = {
     f"cards.card_returns_after_its_holder_has_left{BESIDE}": (
@@ -42,9 +48,6 @@ KNOWN_FAULTS = {
         dict.fromkeys(["duration", "termination", "preemption"], "not granted"),
         "a card is withheld from its former holder too",
     ),
-    "setup_files.unchanged_file_keeps_a_dated_price": (2, _PRICE_UNDONE),
-    "setup_files.restart_keeps_a_dated_price": (2, _PRICE_UNDONE),
-    "setup_files.apply_command_keeps_a_dated_price": (2, _PRICE_UNDONE),
 }
 """By program, the wrong result that the working tree gives, and the fault. A fix must remove the entry."""
 

@@ -78,12 +78,36 @@ def date_with_a_zone_outlasts_a_change_of_the_billing_zone(manager):
     return sorted(price.effective_ms for price in manager.get_prices().token_rates)
 
 
-@gives(["EUR", 2], embedded=True, heavy=True)
-def own_prices_can_be_relabelled(manager):
+@gives("InvalidRequest", embedded=True, heavy=True)
+def billed_currency_is_fixed(manager):
     set_price(manager, 2, currency="USD")
     use_a_million(manager)
     manager.update_prices(currency="EUR")
     return manager.analyze_cost().currency, bill(manager)
+
+
+@gives(["EUR", 2], embedded=True, heavy=True)
+def dated_currency_relabels_the_bill(manager):
+    set_price(manager, 2, currency="USD")
+    use_a_million(manager)
+    manager.update_prices(currency="EUR", effective="2020-01-01")
+    return manager.analyze_cost().currency, bill(manager)
+
+
+@gives(2, embedded=True, heavy=True)
+def removed_price_keeps_its_bill(manager):
+    set_price(manager, 2)
+    use_a_million(manager)
+    manager.set_prices({"cpu": 0.05})
+    return bill(manager)
+
+
+@gives(0, embedded=True, heavy=True)
+def late_price_leaves_the_past(manager):
+    manager.update_prices({"cpu": 1})
+    use_a_million(manager)
+    set_price(manager, 2)
+    return bill(manager)
 
 
 @gives({"teams": {"speech": 4, "vision": 2}, "total": 6}, embedded=True, heavy=True)
