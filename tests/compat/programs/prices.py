@@ -42,7 +42,7 @@ def cache_price_of_zero_applies(manager):
     return cost_of_cached_tokens(manager, {"input_tokens": 10, "cache_read_tokens": 0})
 
 
-@gives([0, 2], embedded=True, heavy=True)
+@gives([0, 2], embedded=True, heavy=True, only_alone=True)
 def first_price_prices_the_past(manager):
     use_a_million(manager)
     unpriced = bill(manager)

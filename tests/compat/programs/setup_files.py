@@ -48,7 +48,7 @@ def applying_an_export_changes_nothing(manager):
     return len(apply(manager, manager.export_config(), prune=True))
 
 
-@gives([2, 3], embedded=True)
+@gives([2, 3], embedded=True, only_alone=True)
 def file_prices_the_past_and_corrects_it_by_date(manager):
     manager.set_rate_limit("llm", requests="600/min")
     use_tokens(manager, input_tokens=1_000_000)
