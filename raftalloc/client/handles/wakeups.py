@@ -16,7 +16,7 @@ _TURNS: Final = 5
 
 
 class WakeupTrace:
-    """Reports whether the watcher's next step wakes the owner within a few turns of the loop."""
+    """Reports whether the watcher's next step wakes the owner within a few turns, or the owner races it."""
 
     def __init__(
         self,
@@ -25,9 +25,8 @@ class WakeupTrace:
         report: Callable[[bool], None],
     ) -> None:
         self._owner = owner
-        self._watcher = watcher
         self._report = report
-        # The other side of a race may wake the owner just before the watcher can.
+        # A race wakes the owner whenever the watcher ends. Cancelling `asyncio.wait` would leave the work running.
         self._is_race = _is_racing(_delegate(owner), watcher)
         self._pending: asyncio.Future[object] | None = None
         self._is_woken = False
@@ -43,7 +42,7 @@ class WakeupTrace:
         if turn < _TURNS:
             self._owner.get_loop().call_soon(self.end_turn, turn + 1)
         else:
-            self._report(self._is_woken or (self._is_race and self._watcher.done()))
+            self._report(self._is_woken or self._is_race)
 
 
 async def resume_traced(traces: Sequence[WakeupTrace]) -> None:

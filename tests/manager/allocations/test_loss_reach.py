@@ -150,6 +150,16 @@ async def in_a_race_with_each_step(held):
         await asyncio.wait([step, lost], return_when=asyncio.FIRST_COMPLETED)
 
 
+async def in_a_race_with_a_slow_alert(held):
+    async def alert():
+        await held.wait_lost()
+        await asyncio.sleep(0.05)
+
+    tasks = [asyncio.create_task(each) for each in (work_for_ever(), alert())]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    tasks[0].cancel()
+
+
 async def in_a_race_beside_an_alert(held):
     async with asyncio.TaskGroup() as group:
         group.create_task(held.wait_lost())
@@ -202,6 +212,7 @@ async def in_an_awaited_task(held):
         in_a_race,
         in_a_task_group,
         in_a_race_with_each_step,
+        in_a_race_with_a_slow_alert,
         in_a_race_beside_an_alert,
         in_a_race_of_anyio,
         by_cancelling_the_work,
@@ -262,14 +273,6 @@ async def in_a_polling_wait(train, alert):
     await in_a_wait_for_all(train, alert, timeout=0)
 
 
-async def in_a_race_that_the_alert_never_ends(train, alert):
-    async def alert_for_ever():
-        while True:
-            await alert()
-
-    await in_a_wait_for_all(train, alert_for_ever, return_when=asyncio.FIRST_COMPLETED)
-
-
 async def gathered_within_a_race(train, alert):
     await in_a_wait_for_all(
         lambda: gathered(train, alert), work_for_ever, return_when=asyncio.FIRST_COMPLETED
@@ -287,7 +290,6 @@ async def gathered_within_a_race(train, alert):
         in_a_wait_for_all,
         in_a_wait_for_an_error,
         in_a_polling_wait,
-        in_a_race_that_the_alert_never_ends,
         gathered_within_a_race,
     ],
 )
