@@ -58,6 +58,12 @@ def enclosing_tokens() -> dict[int, int]:
     return tokens | {each.message.id: each.message.fencing_token for each in _open_blocks()}
 
 
+def tokens_of_blocks(agent_id: str) -> dict[int, int]:
+    """Return the fencing tokens of an agent's enclosing blocks by ID."""
+    held = (each.message for each in _open_blocks())
+    return {each.id: each.fencing_token for each in held if each.agent_id == agent_id}
+
+
 def _open_blocks() -> list[AllocationTracker]:
     return [tracker for each in _BLOCKS.get() if (tracker := each()) and tracker.is_held]
 

@@ -8,6 +8,7 @@ so a request that would stop it is rejected. All of this runs on the loop of the
 import asyncio
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -16,7 +17,12 @@ from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
-from raftalloc.client.handles.nesting import enclosing_tokens, members_needed, name_deadlock
+from raftalloc.client.handles.nesting import (
+    enclosing_tokens,
+    members_needed,
+    name_deadlock,
+    tokens_of_blocks,
+)
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
@@ -172,7 +178,7 @@ class SelfWaitGuard:
         stopped = [hold for hold in self._stopped_holds() if _kinds(hold.allocation) & short]
         if any(map(self._is_read_by_caller, stopped)):
             grants = self._blocked_grants() + self._stopped_grants(short)
-            if await self._needs(grants, question, why):
+            if await self._needs(grants, question, why) or await self._needs_in_block(grants, why):
                 return await self._release_first(self._is_read_by_caller, short, Hold.revoke)
         elif stopped:
             self._deadlock = replace(_unfinished(stopped[-1]), code=why.code)
@@ -330,6 +336,15 @@ class SelfWaitGuard:
                 return True
         tokens = {each.id: each.fencing_token for each in held}
         return await name_deadlock(self._session.client, self._request, why, tokens) is not None
+
+    async def _needs_in_block(self, grants: list[Allocation], why: Refusal) -> bool:
+        """Return whether the request fits beside its caller's blocks, but not beside these grants too."""
+        held = (tracker.message for each in grants for tracker in each._trackers)
+        tokens = {each.id: each.fencing_token for each in held}
+        blocks = tokens_of_blocks(self._request.agent_id)
+        blocks = {each: blocks[each] for each in blocks.keys() - tokens}
+        is_stuck = partial(name_deadlock, self._session.client, self._request, why)
+        return bool(blocks and await is_stuck(blocks | tokens) and not await is_stuck(blocks))
 
     async def _kinds_held_alone(
         self, held: list[types_pb2.Allocation], request_id: int, why: Refusal

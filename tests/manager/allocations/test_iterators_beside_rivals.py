@@ -141,6 +141,30 @@ def test_loop_abandons_its_iterators_beside_a_rival(manager, wait, limit):
             assert next(streams[-1]) == 0
 
 
+@pytest.mark.parametrize("wait", [0, 0.2])
+@pytest.mark.parametrize("outer", ["acquire", "requires"])
+def test_loop_abandons_its_iterators_within_its_own_block(manager, wait, outer):
+    read = manager.requires(**DB, wait=wait)(rows)
+
+    def abandon():
+        next(first := read())
+        assert list(read()) == ROWS
+        first.close()
+
+    if outer == "requires":
+        manager.requires(**DB)(abandon)()
+    else:
+        with manager.acquire(**DB):
+            abandon()
+
+
+def test_iterator_survives_a_request_that_its_own_block_rules_out(manager):
+    with manager.acquire(cpu=2):
+        next(stream := manager.requires(cpu=1)(rows)())
+        assert_refused(manager, cpu=3)
+        assert list(stream) == ROWS[1:]
+
+
 @pytest.mark.parametrize("wait", [True, 0])
 def test_loop_abandons_iterators_on_the_only_card_of_a_model(manager, wait):
     for model in ("a100", "h100"):
