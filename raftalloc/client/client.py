@@ -9,7 +9,8 @@ async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as cli
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from types import TracebackType
+from typing import Final, Self
 from weakref import WeakValueDictionary
 
 from raftalloc.client.batching.writes import WriteBatcher
@@ -45,10 +46,6 @@ from raftalloc.client.stubs.services import (
 from raftalloc.client.stubs.throttle import ThrottleService
 from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.security.files import TlsFiles
-
-if TYPE_CHECKING:
-    from types import TracebackType
-    from typing import Self
 
 TIMEOUT_S: Final = 10.0
 ATTEMPT_TIMEOUT_S: Final = 5.0

@@ -15,7 +15,8 @@ import inspect
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Concatenate, Unpack, overload
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, Self, Unpack, overload
 
 from raftalloc.client.client import TIMEOUT_S, Client, check_reachable
 from raftalloc.client.handles.allocation import discard
@@ -45,9 +46,6 @@ from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from types import TracebackType
-    from typing import Self
-
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.rpc.loop_thread import LoopThread

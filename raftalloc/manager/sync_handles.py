@@ -2,7 +2,8 @@
 
 from collections.abc import Coroutine, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Protocol
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from raftalloc.client.handles.allocation import already_released
 from raftalloc.client.handles.tracking import Move
@@ -13,9 +14,6 @@ from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from types import TracebackType
-    from typing import Self
-
     from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation

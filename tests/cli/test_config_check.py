@@ -68,7 +68,7 @@ def test_only_the_previous_release_may_be_rolled(check, monkeypatch, rules, code
     statuses = {"n1": RaftallocError("down"), "n2": status}
     monkeypatch.setattr(config_check, "fetch_statuses", AsyncMock(return_value=statuses))
     printed = check(current=3, members=3, new=3, code=code)
-    remedies = r"0\.12\.0 package.*RULES=hold\. Otherwise, stop all replicas.*maintenance=true"
+    remedies = r"0\.13\.0 package.*RULES=hold\. Otherwise, stop all replicas.*maintenance=true"
     assert bool(re.search(rf"n2 runs 0\.0\.1.*{remedies}", printed)) == bool(code)
 
 

@@ -14,15 +14,15 @@ from raftalloc.config import load_config
 from raftalloc.config.writer import to_yaml
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model.cluster.access import LOCAL, NO_ROLE
-from raftalloc.server.edits.prices.merge import value_of
 from raftalloc.core.model.accounting.price_history import all_entries, key_of
+from raftalloc.core.model.cluster.access import LOCAL, NO_ROLE
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, RegisterNode, SwitchRules
 from raftalloc.core.model.quantities import PROVIDER
 from raftalloc.core.model.quotas.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.state.quotas.tenancy import was_deleted
 from raftalloc.core.state.root import RULES_VERSION, State
+from raftalloc.server.edits.prices.merge import value_of
 from raftalloc.server.setup.plan import Plan
 from raftalloc.server.setup.sections import export_setup
 from tools.statemachine.served_state import ServedState

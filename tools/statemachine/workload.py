@@ -826,7 +826,9 @@ class Workload:
         token_prices = (tokens,)
         if self.state.rules.layered_prices and self.uses("price history", 0.7):
             later = self.pick(later, replace(later, picos=0, is_ended=True))
-            discount = costs.TokenPrice(PROVIDER, costs.DISCOUNT, 15 * 10**10, "", later.effective_ms)
+            discount = costs.TokenPrice(
+                PROVIDER, costs.DISCOUNT, 15 * 10**10, "", later.effective_ms
+            )
             own = costs.TokenPrice(PROVIDER, "output_tokens", 10**12, "large")
             token_prices = (discount, tokens, own)[self.pick(0, 1) : self.pick(2, 3)]
         return costs.SetPrices(

@@ -1,13 +1,10 @@
 """The stub of the Audit service."""
 
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator
 
 from raftalloc.api.v1 import audit_pb2
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
 
 
 class AuditService(generated.AuditService):

@@ -1,6 +1,6 @@
 """Hand-written additions to the generated stubs: paging, watches and calls to one replica."""
 
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator
 
 from raftalloc.api.v1 import (
     admin_pb2,
@@ -14,9 +14,6 @@ from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.client.rpc.streams import watch
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, background_delay
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
 
 
 class UsageService(generated.UsageService):

@@ -1,6 +1,5 @@
 """Trends, efficiency, forecasts and costs of short logs whose results can be worked out by hand."""
 
-from dataclasses import astuple
 from functools import partial
 
 import numpy as np
@@ -12,7 +11,7 @@ from raftalloc.analytics.analysis.projection import BudgetBalance, exhaustion_ms
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.client.model.prices import build_price_list
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model.accounting.costs import Price, ReportUse, SetPrices, TokenPrice
+from raftalloc.core.model.accounting.costs import Price, PricesSet, ReportUse, SetPrices, TokenPrice
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
 from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.throttling import throttle
@@ -169,8 +168,8 @@ def test_contended_capacity_is_not_suggested_as_a_saving():
 def test_prices_survive_a_snapshot():
     prices = SetPrices((Price("cpu", "", 5),), (TokenPrice("llm", "tokens", 7),), "EUR")
     state = RecordedLog(prices).state
-    *stored_fields, _digest = astuple(prices)  # The digest is only a precondition.
-    assert astuple(decode_state(encode_state(state)).prices) == tuple(stored_fields)
+    expected = PricesSet(prices.prices, prices.token_prices, "EUR", has_layers=True)
+    assert decode_state(encode_state(state)).prices == expected
 
 
 def test_a_subtree_has_its_children_as_teams_and_no_idle_cost(morning):

@@ -10,11 +10,11 @@ from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import WaitQueue
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import Tick
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.state.throttle import meters
 from raftalloc.server.convert.throttle_requests import parse_draw
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
+from tools.support.released_rules import required_rules
 
 counts = st.lists(st.integers(0, 3) | st.integers(0, 1 << 60), min_size=13, max_size=13)
 

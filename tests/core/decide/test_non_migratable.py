@@ -5,12 +5,12 @@ import pytest
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, Drain, Migrate, SetQueue
 from raftalloc.core.model.events import Ended, Migrating, Preempting
 from raftalloc.core.model.rejections import suggest_remedy
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_12
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.query.explanation.migration import explain_move
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import HOUR, Harness
+from tools.support.released_rules import required_rules
 
 STAYS = PlacementSpec(non_migratable=True)
 

@@ -1,11 +1,10 @@
 """Budgets and prices for core tests, written as an operator would write them."""
 
-from raftalloc.api.v1.analytics_pb2 import SetPricesRequest
 from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest
 from raftalloc.client.model.prices import build_price_list
 from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.core.model.quotas.periods import budget_unit
-from raftalloc.server.convert.costs import parse_set_prices
+from raftalloc.server.convert.costs import parse_price_list, to_set_prices
 from raftalloc.server.convert.quotas import parse_apply_quotas
 
 
@@ -18,7 +17,7 @@ def set_prices(rates, token_rates=None, *changes):
     prices = build_price_list(rates, token_rates or {}, "USD")
     for at_ms, *tables in changes:
         prices.MergeFrom(build_price_list(*tables, "", at_ms))
-    return parse_set_prices(SetPricesRequest(prices=prices))
+    return to_set_prices(parse_price_list(prices))
 
 
 def spent(state, quota, workflow=""):

@@ -121,6 +121,15 @@ PRICES = (
     (costs.TokenPrice("llm", "tokens", 10**12),),
     "USD",
 )
+PRICE_HISTORY = (
+    (costs.Price("gpu", "", 0, 9_000, is_ended=True),),
+    (
+        costs.TokenPrice("llm", "tokens", 0, "m", 9_000, is_ended=True, corrected_until_ms=10_000),
+        costs.TokenPrice("llm", costs.NAMES, 0, "m", source="openai", pattern="^m$"),
+    ),
+    "USD",
+)
+EARLIER_ZONES = (costs.EarlierZone("Asia/Tokyo", 9_000),)
 
 COMMANDS: tuple[Command, ...] = (
     commands.Allocate(
@@ -247,6 +256,7 @@ COMMANDS: tuple[Command, ...] = (
     reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, changed_id=9),
     commands.Terminate(7, "idle", grace_ms=300_000, is_idle=True),
     commands.Allocate("a", "a", "", 2, (("cpu", 1000),), terms=PlacementSpec(non_migratable=True)),
+    costs.SetPrices(*PRICE_HISTORY, earlier_zones=EARLIER_ZONES),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -462,6 +472,7 @@ EVENTS: tuple[Event, ...] = (
     throttle_events.RateDrawn("llm", "h", "local", 1, 9000, probe_until_ms=8000, held_rate=True),
     events.Migrating(7, 9, 0, "agent_7", "audit", "n1", for_drain=True, undo_ms=1_800_000_300_000),
     events.Terminated(7, "", "idle", "a_1", "w", "n1", 1_800_000_300_000),
+    costs.PricesSet(*PRICE_HISTORY, "", EARLIER_ZONES, has_layers=True, rules13_until_ms=5_000),
 )  # fmt: skip
 
 

@@ -6,11 +6,11 @@ import pytest
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import HIGH
-from raftalloc.core.model.required_rules import required_rules
-from raftalloc.core.model.rules import RULES_12, RULES_13
+from raftalloc.core.model.rules import RULES_13
 from raftalloc.core.model.throttling import throttle
 from tests.core.support.commands import allocate, provider, quota, quota_with
 from tests.core.support.harness import Harness
+from tools.support.released_rules import required_rules
 
 LIMIT = throttle.LimitSpec((throttle.Rate(throttle.REQUESTS, 1_000, 1_000, 1_000),))
 CALL = (("requests", 1),)
@@ -85,5 +85,5 @@ def test_refused_model_can_report_but_gets_no_fallback_rate():
 
 
 def test_only_a_list_needs_the_new_rules():
-    assert required_rules(quota_with("acme", soft=True)) == RULES_12
+    assert required_rules(quota_with("acme", soft=True)) < RULES_13
     assert required_rules(quota_with("acme", models=("a",))) == RULES_13

@@ -7,7 +7,6 @@ import pytest
 
 from raftalloc.api.v1.throttle_pb2 import DrawRequest
 from raftalloc.core.model.events import BudgetReached
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.throttling.throttle import LimitSpec, SetRateLimit
 from raftalloc.core.query.throttle import explain
 from raftalloc.server.convert.throttle_requests import parse_draw
@@ -16,6 +15,7 @@ from tests.core.support.budgets import set_prices, set_quota, spent
 from tests.core.support.harness import DAY, HOUR
 from tests.core.throttle.harness import NAME, ThrottleHarness, caller, cost, rate
 from tools.money.ledger import period_bounds
+from tools.support.released_rules import required_rules
 
 _sequence = count(1)
 

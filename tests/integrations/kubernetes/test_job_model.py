@@ -120,7 +120,8 @@ def test_copy_of_a_job_does_not_take_the_generated_group_for_a_named_one(templat
     ("suspend", "group", "size"), [(False, "train-1234abcd", 2), (True, "train-01234567", 4)]
 )
 def test_generated_group_is_replaced_once_the_template_can_change(suspend, group, size):
-    pod = job(group="train-1234abcd", size="2", parallelism=4, suspend=suspend).pod
+    mark = {naming.OWN_GROUP_LABEL: "train-1234abcd"}
+    pod = job(group="train-1234abcd", labels=mark, size="2", parallelism=4, suspend=suspend).pod
     assert (naming.parse_agent(pod.group).name, pod.group_size) == (group, size)
 
 

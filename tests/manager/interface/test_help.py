@@ -41,7 +41,7 @@ def test_help_and_signature_work_on_every_public_method(public):
             SyncResourceManager,
             Client,
         )
-        if is_constructor or not name.startswith("_"):
+        if is_constructor or name.endswith(("enter__", "exit__")) or not name.startswith("_"):
             assert isinstance(inspect.signature(method), inspect.Signature)
 
 

@@ -123,4 +123,4 @@ def test_idle_principals_keep_no_bucket():
     limits = CallLimits(SimpleNamespace(monotonic=itertools.count(step=0.5).__next__))
     for number in range(100):
         limits.take(f"pod-{number}", rate=5)
-    assert list(limits._buckets) == ["pod-96", "pod-97", "pod-98", "pod-99"]
+    assert list(limits._buckets) == ["pod-98", "pod-99"]

@@ -27,6 +27,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.quotas.quota_spec import ANY_VERSION
 from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.server.convert import requests, reservations
+from raftalloc.server.convert.costs import parse_price_list, to_set_prices
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 from raftalloc.values import settings
 from tests.marks import heavy_after_first
@@ -37,8 +38,10 @@ YEAR_2090_MS = 3_786_912_000_000
 NOT_SETTINGS = {"idempotency", "version", "digest", "deleted", "merge", "built_in", "strict"}
 NOT_SETTINGS |= {"implicit_quota"}  # It skips a check, and is not stored.
 NOT_SETTINGS |= {"is_date_implied"}  # A file gives each price its date.
+NOT_SETTINGS |= {"is_ended", "earlier_zones"}  # Edits add this history. test_price.py exports it.
 NOT_SETTINGS |= {"id"}  # The cluster assigns it.
 CONVERTERS = {
+    analytics_pb2.SetPricesRequest: lambda request: to_set_prices(parse_price_list(request.prices)),
     fleet_pb2.RegisterNodeRequest: requests.parse_register_node,
     reservations_pb2.ReserveRequest: reservations.parse_reserve,
 } | {request_type: rpc.to_command for request_type, rpc in WRITE_RPCS.items()}
