@@ -176,6 +176,7 @@ class AnalyticsMixin(UsageMixin):
         timezone: str = "",
         workflow: str = "",
         daily: bool = False,
+        lines: bool = False,
     ) -> analytics_pb2.CostResponse:
         """Price usage and API tokens with the prices from `set_prices`.
 
@@ -190,6 +191,8 @@ class AnalyticsMixin(UsageMixin):
             timezone: IANA time zone of `month` and of days. Defaults to the price list's.
             workflow: Count only this workflow.
             daily: Also return the cost of each day.
+            lines: Also return `lines`, one for each quota and item. Their `quantity` and `amount`
+                are decimal strings, and the amounts add up to `total`.
 
         Returns:
             The cost of each group, the usage that has no price, and the largest savings.
@@ -202,6 +205,7 @@ class AnalyticsMixin(UsageMixin):
             timezone=check_name(timezone, field="timezone", optional=True),
             workflow=check_name(workflow, field="workflow", optional=True),
             daily=bool(daily),
+            lines=bool(lines),
             **await self._select(since, until, quota, pool, billing_zone=timezone),
         )
         if since == "30d" and until is None:  # The server then chooses the start.

@@ -4,6 +4,7 @@ from datetime import date, timedelta
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.client.model import bill_lines
 from raftalloc.client.stubs.billing_days import read_billing_zone
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.text import csv_cell
@@ -39,25 +40,42 @@ async def read_cost(client: Client, arguments: Arguments) -> analytics_pb2.CostR
 
 
 async def export_cost(client: Client, arguments: Arguments) -> AsyncIterator[bytes]:
-    """Yield a CSV file with a row for each group. Without a `search`, they add up to the charged total."""
+    """Yield a CSV file with a row for each group or line. Without a `search`, they add up to the total."""
     search = take_text(arguments, "search").strip().lower()
     by = arguments.get("by") or "team"
+    has_lines = bool(arguments.get("lines"))
     report = await read_cost(client, arguments)
     period = report.period
     times = [iso_time(each) for each in (period.from_ms, period.until_ms, period.complete_from_ms)]
-    header = [by, *_AMOUNTS, "incomplete", "currency", "from", "to", "complete_from"]
-    rows = [
+    if has_lines:
+        header, rows = [*bill_lines.COLUMNS], _list_lines(report, search)
+    else:
+        header, rows = [by, *_AMOUNTS, "incomplete", "currency"], _list_groups(report, search)
+    yield encode_csv([[*header, "from", "to", "complete_from"], *(row + times for row in rows)])
+
+
+def _list_lines(report: analytics_pb2.CostResponse, search: str) -> list[list[str]]:
+    return [
+        bill_lines.to_csv_row(line, report.currency)
+        for line in report.lines
+        if any(
+            search in name.lower()
+            for name in (line.team, line.agent_type, line.item, line.model, line.gpu_model)
+        )
+    ]
+
+
+def _list_groups(report: analytics_pb2.CostResponse, search: str) -> list[list[str]]:
+    return [
         [
             csv_cell(group.group),
             *(f"{getattr(group, name):.6f}" for name in _AMOUNTS),
             str(group.incomplete).lower(),
             csv_cell(report.currency),
-            *times,
         ]
         for group in report.groups
         if search in group.group.lower()
     ]
-    yield encode_csv([header, *rows])
 
 
 def _midnight_ms(field: str, text: str, zone: BillingZone, days_later: int = 0) -> int:

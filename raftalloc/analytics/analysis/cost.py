@@ -3,9 +3,9 @@
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
-from raftalloc.analytics.analysis import idle
+from raftalloc.analytics.analysis import bill_lines, idle
 from raftalloc.analytics.analysis.history import Group, History, View, unit_hours
 from raftalloc.analytics.analysis.removals import KeptNodes, idle_savings
 from raftalloc.analytics.analysis.sizes import REDUCE, suggest_sizes
@@ -80,11 +80,23 @@ ModelCosts = dict[tuple[str, str], analytics_pb2.GroupCost]
 """Costs by (provider, model)."""
 
 
+class Gaps(NamedTuple):
+    """The counts of a bill that have no price of their own, by dimension.
+
+    Attributes:
+        unpriced: Those that cost nothing, and the calls of unknown cost under `UNMETERED`.
+        filled: Those that are charged at the price of other tokens.
+    """
+
+    unpriced: dict[str, int]
+    filled: dict[str, int]
+
+
 class Pricing:
     """Converts usage to currency units at one time's prices, and collects the usage without one."""
 
     def __init__(self, table: PriceTable, unpriced: Unpriced) -> None:
-        self._table = table
+        self.table = table
         self._rates = table.resources
         self.unpriced = unpriced
         self.filled = Counter[tuple[str, str, str]]()
@@ -107,12 +119,28 @@ class Pricing:
         self.unpriced[kind, "", detail, f"{display_unit(kind)} x h"] += unit_hours(kind, unit_ms)
         return False
 
+    def of_calls(self, provider: str, model: str) -> Mapping[str, int]:
+        return call_prices(self.table, provider, model)
+
     def add_bill(
         self, cost: analytics_pb2.GroupCost, provider: str, model: str, bill: Bill
     ) -> None:
-        """Add the cost of one model's use. Requests need no price of their own if their tokens have one."""
-        table = self._table
-        prices = call_prices(table, provider, model)
+        """Add the cost of one model's use, and record its gaps."""
+        prices = self.of_calls(provider, model)
+        gaps = self.find_gaps(provider, model, bill)
+        for name, count in gaps.unpriced.items():
+            unit = REQUESTS if name == UNMETERED else name.rpartition("_")[2]
+            self.unpriced[provider, model, COSTED.get(name, name), unit] += count
+            cost.incomplete = True
+        for name, count in gaps.filled.items():
+            self.filled[provider, model, COSTED.get(name, name)] += weigh(prices, ((name, count),))
+        cost.api += weigh(prices, tuple(bill.counts.items())) / _MILLION**2
+        cost.estimated += weigh(prices, tuple(bill.estimated.items())) / _MILLION**2
+
+    def find_gaps(self, provider: str, model: str, bill: Bill) -> Gaps:
+        """Return the usage without a price of its own. Requests need none if their tokens have one."""
+        table = self.table
+        prices = self.of_calls(provider, model)
         of_model = table.calls.of_model(provider, model)
         listed = {} if model == OTHERS else of_model.stated
         has_own_cost = bool(bill.counts[COST_NANOS] if model == OTHERS else of_model.source)
@@ -124,25 +152,20 @@ class Pricing:
         unknown_calls = stand_ins.total()
         if table.charges_by_usage(provider, model):
             unknown_calls += bill.counts[UNMETERED_REQUESTS]
-        if unknown_calls > 0:
-            self.unpriced[provider, model, UNMETERED, REQUESTS] += unknown_calls
-            cost.incomplete = True
+        gaps = Gaps({UNMETERED: unknown_calls} if unknown_calls > 0 else {}, {})
         unlisted = bill.counts - stand_ins - Counter({REQUESTS: unknown_calls})
         for name, count in unlisted.items():
-            plain = COSTED.get(name, name)
-            if plain in listed or name in (COST_NANOS, UNMETERED_REQUESTS):
+            if COSTED.get(name, name) in listed or name in (COST_NANOS, UNMETERED_REQUESTS):
                 continue
             if name == REQUESTS and has_tokens and (listed or has_own_cost):
                 continue
             if name in COSTED and has_own_cost:
                 continue
             if name != REQUESTS and has_token_price and (name in prices or is_free):
-                self.filled[provider, model, plain] += weigh(prices, ((name, count),))
+                gaps.filled[name] = count
             else:
-                self.unpriced[provider, model, plain, name.rpartition("_")[2]] += count
-                cost.incomplete = True
-        cost.api += weigh(prices, tuple(bill.counts.items())) / _MILLION**2
-        cost.estimated += weigh(prices, tuple(bill.estimated.items())) / _MILLION**2
+                gaps.unpriced[name] = count
+        return gaps
 
 
 def call_prices(table: PriceTable, provider: str, model: str) -> Mapping[str, int]:
@@ -229,7 +252,7 @@ def analyze(
         history.warn(warning)
     if not (prices.prices or prices.token_prices):
         history.warn("no prices are set; set them with `raftalloc price set`")
-    return analytics_pb2.CostResponse(
+    report = analytics_pb2.CostResponse(
         period=history.period(),
         currency=prices.currency,
         groups=groups,
@@ -258,8 +281,11 @@ def analyze(
             for rank, each in enumerate(savings)
             if each.amount > 0 and (rank < SAVINGS_MAX or each.nodes)
         ],
-        warnings=history.warnings(),
     )
+    if request.lines:
+        bill_lines.add_lines(report, parts, selected_groups(request))
+    report.warnings.extend(history.warnings())
+    return report
 
 
 def price_groups_over_time(

@@ -930,6 +930,7 @@ class CostRequest(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     PROVIDER_FIELD_NUMBER: _builtins.int
     LINE_STEP_MS_FIELD_NUMBER: _builtins.int
+    LINES_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
     from_ms: _builtins.int
     """The start of the period. Defaults to 30 days before its end."""
@@ -963,6 +964,10 @@ class CostRequest(_message.Message):
     """If set, the response has only `period`, `currency`, `warnings` and `lines`, in steps of this
     many whole hours.
     """
+    lines: _builtins.bool
+    """Whether to return `lines` too: one for each quota and item in the whole period, at most 100,000.
+    Their amounts add up to `total`. It cannot be combined with `line_step_ms`.
+    """
     pool: _builtins.str
     """If set, counts only this pool's nodes, the work on them and the requests for them."""
     def __init__(
@@ -982,11 +987,12 @@ class CostRequest(_message.Message):
         agent: _builtins.str = ...,
         provider: _builtins.str = ...,
         line_step_ms: _builtins.int = ...,
+        lines: _builtins.bool = ...,
         pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agent_type", b"agent_type", "by", b"by", "daily", b"daily", "from_ms", b"from_ms", "line_step_ms", b"line_step_ms", "month", b"month", "pool", b"pool", "provider", b"provider", "quota", b"quota", "team", b"team", "then_by", b"then_by", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agent_type", b"agent_type", "by", b"by", "daily", b"daily", "from_ms", b"from_ms", "line_step_ms", b"line_step_ms", "lines", b"lines", "month", b"month", "pool", b"pool", "provider", b"provider", "quota", b"quota", "team", b"team", "then_by", b"then_by", "timezone", b"timezone", "until_ms", b"until_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1080,7 +1086,7 @@ class CostResponse(_message.Message):
 
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___CostLine]:
-        """See `CostRequest.line_step_ms`."""
+        """See `CostRequest.lines` and `CostRequest.line_step_ms`."""
 
     @_builtins.property
     def api_costs(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApiCost]:
@@ -1220,7 +1226,9 @@ Global___UnusedNode: _TypeAlias = UnusedNode  # noqa: Y015
 
 @_typing.final
 class CostLine(_message.Message):
-    """One quota's use of a resource or an API model in one step."""
+    """One quota's use of a resource or an API model in one step, or of one item in the whole period.
+    An item has no `start_ms`, `pool`, `unit_hours`, `usage` or `estimated`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1258,6 +1266,11 @@ class CostLine(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     ESTIMATED_FIELD_NUMBER: _builtins.int
+    ITEM_FIELD_NUMBER: _builtins.int
+    QUANTITY_FIELD_NUMBER: _builtins.int
+    UNIT_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
     start_ms: _builtins.int
     team: _builtins.str
     agent_type: _builtins.str
@@ -1274,6 +1287,19 @@ class CostLine(_message.Message):
     """For an API. `usage` is by billed dimension, and `estimated` is a part of `cost`."""
     model: _builtins.str
     estimated: _builtins.float
+    item: _builtins.str
+    """With `CostRequest.lines`: `KIND`, `KIND:CLASS` or `PROVIDER:DIMENSION`. `PROVIDER:reported_cost`
+    has the calls that carried their cost. `PROVIDER:DIMENSION_credit` takes the tokens with a corrected
+    price off that. Usage without a price has a line of its own, which is `incomplete`.
+    """
+    quantity: _builtins.str
+    """The number of `unit`s, as a decimal. Unit-hours are rounded to 12 places, half to even."""
+    unit: _builtins.str
+    """`tokens`, `requests`, or unit-hours such as `cores x h`."""
+    amount: _builtins.str
+    """`cost` as a decimal. That of a resource is rounded once, like its quantity. That of an API is exact."""
+    note: _builtins.str
+    """An explanation of an item that is not plain usage at a price."""
     @_builtins.property
     def usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
@@ -1293,10 +1319,15 @@ class CostLine(_message.Message):
         model: _builtins.str = ...,
         usage: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         estimated: _builtins.float = ...,
+        item: _builtins.str = ...,
+        quantity: _builtins.str = ...,
+        unit: _builtins.str = ...,
+        amount: _builtins.str = ...,
+        note: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "cost", b"cost", "estimated", b"estimated", "gpu_model", b"gpu_model", "incomplete", b"incomplete", "kind", b"kind", "model", b"model", "node_class", b"node_class", "pool", b"pool", "provider", b"provider", "start_ms", b"start_ms", "team", b"team", "unit_hours", b"unit_hours", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "amount", b"amount", "cost", b"cost", "estimated", b"estimated", "gpu_model", b"gpu_model", "incomplete", b"incomplete", "item", b"item", "kind", b"kind", "model", b"model", "node_class", b"node_class", "note", b"note", "pool", b"pool", "provider", b"provider", "quantity", b"quantity", "start_ms", b"start_ms", "team", b"team", "unit", b"unit", "unit_hours", b"unit_hours", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

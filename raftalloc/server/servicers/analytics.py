@@ -153,6 +153,8 @@ def _check_selection(request: analytics_pb2.CostRequest) -> None:
         raise InvalidRequest("agent", "cannot be combined with workflows", "use agent_type")
     if validation.duration_ms("line_step_ms", request.line_step_ms) % HOUR_MS:
         raise InvalidRequest("line_step_ms", "is not a whole number of hours", "use 1h or 1d")
+    if request.line_step_ms and request.lines:
+        raise InvalidRequest("line_step_ms", "cannot be combined with lines", "set only one")
     if request.line_step_ms and selected:
         raise InvalidRequest(
             "line_step_ms", f"cannot be combined with {min(selected)}", "use quota"

@@ -16,6 +16,7 @@ from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.month_options import MonthOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.cli.rollup_wait import query_rollups
+from raftalloc.client.model import bill_lines
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.groupings import grouped_fields, split_groupings
 from raftalloc.values.kinds import parse_kind
@@ -361,17 +362,25 @@ def cost(
         typer.Option(help="Group costs by this field, or by two. Default: team."),
     ] = None,
     workflow: Annotated[str, typer.Option(metavar="ID", help="Count only this workflow.")] = "",
+    lines: Annotated[
+        bool,
+        typer.Option(
+            "--lines", help="Show a row for each quota and item, with its quantity and exact amount."
+        ),
+    ] = False,
 ) -> None:
     """Show the cost of resources and API tokens, and the largest savings.
 
     Uses the prices from `raftalloc price set`. A date without a time or zone is
     a day of the billing zone.
     """
+    if lines and by:
+        raise InvalidRequest("by", "cannot be combined with --lines", "pass only one of them")
     first, second = split_groupings(by or CostGroup.TEAM)
     fields = grouped_fields(first, second)
     calendar.check(has_period=since != COST_PERIOD or bool(until), has_days=CostGroup.DAY in fields)
     request = analytics_pb2.CostRequest(
-        by=first, then_by=second, workflow=workflow, **asdict(calendar)
+        by=first, then_by=second, workflow=workflow, lines=lines, **asdict(calendar)
     )
     is_default = since == COST_PERIOD and not until  # The server then chooses the start.
     response = shared.query(
@@ -379,7 +388,10 @@ def cost(
     )
     for usage in response.unpriced:
         _warn(text.describe_unpriced(usage))
-    shared.show(
+    if lines:
+        rows = [bill_lines.to_record(each, response.currency) for each in response.lines]
+        return shared.show(connection, response, text.print_lines, records.write_lines, lines=rows)
+    return shared.show(
         connection,
         response,
         partial(text.print_cost, by=fields),

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.json_form import to_json
 from raftalloc.cli import output
+from raftalloc.client.model import bill_lines
 from raftalloc.values.text import csv_cell
 
 if TYPE_CHECKING:
@@ -23,19 +24,21 @@ def write_csv(
     appended: Sequence[str] = (),
 ) -> None:
     """Write the named columns, the period and the `appended` columns. A missing value is an empty cell."""
-    bounds = {}
-    if period is not None:
-        bounds = {
-            "from": output.csv_time(period.from_ms),
-            "to": output.csv_time(period.until_ms),
-            "complete_from": output.csv_time(period.complete_from_ms),
-        }
+    bounds = {} if period is None else _period_cells(period)
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow((*columns, *bounds, *appended))
     for record in records:
         cells = (_format_cell(record.get(column)) for column in columns)
         later = (_format_cell(record.get(column)) for column in appended)
         writer.writerow((*cells, *bounds.values(), *later))
+
+
+def _period_cells(period: analytics_pb2.AnalysisPeriod) -> dict[str, str]:
+    return {
+        "from": output.csv_time(period.from_ms),
+        "to": output.csv_time(period.until_ms),
+        "complete_from": output.csv_time(period.complete_from_ms),
+    }
 
 
 def _format_cell(value: object) -> object:
@@ -129,6 +132,14 @@ def write_backtests(response: analytics_pb2.ForecastResponse) -> None:
         response.period,
         ("tested_hours", "relative_error"),
     )
+
+
+def write_lines(response: analytics_pb2.CostResponse) -> None:
+    bounds = _period_cells(response.period)
+    writer = csv.writer(sys.stdout, lineterminator="\n")
+    writer.writerow((*bill_lines.COLUMNS, *bounds))
+    for line in response.lines:
+        writer.writerow((*bill_lines.to_csv_row(line, response.currency), *bounds.values()))
 
 
 def write_cost(response: analytics_pb2.CostResponse, by: Sequence[str]) -> None:

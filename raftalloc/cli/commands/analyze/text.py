@@ -1,7 +1,7 @@
 """The tables and charts of the analyses."""
 
 from collections import Counter
-from decimal import Decimal
+from decimal import MAX_PREC, Decimal, localcontext
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import charts, output
@@ -339,6 +339,32 @@ def print_cost(response: analytics_pb2.CostResponse, by: Sequence[str]) -> None:
         output.print_line("", note=f"{len(rest)} more cost {amount}; --json lists them")
     savings = [(_money(each.amount), each.suggestion) for each in response.savings]
     _table("Largest savings", ("AMOUNT#", "SUGGESTION"), savings)
+
+
+def print_lines(response: analytics_pb2.CostResponse) -> None:
+    amounts = [Decimal(each.amount) for each in response.lines]
+    # One number of places aligns the decimal points, and rounds nothing.
+    places = max((len(each.amount.partition(".")[2]) for each in response.lines), default=2)
+    rows = [
+        (
+            each.agent_type or "(none)",
+            each.item,
+            each.model or each.gpu_model or "-",
+            f"{Decimal(each.quantity):,f}",
+            each.unit,
+            "-" if each.incomplete else f"{amount:,.{places}f}",
+            each.note,
+        )
+        for each, amount in zip(response.lines, amounts, strict=True)
+    ]
+    columns = ("QUOTA", "ITEM", "MODEL", "QUANTITY#", "UNIT", "AMOUNT#", "NOTE")
+    if rows:
+        output.print_table(output.table("", columns, rows))
+    else:
+        output.print_line("Nothing was used in this period.")
+    with localcontext(prec=MAX_PREC):
+        total = sum(amounts, Decimal())
+    output.print_line(f"Total: {total:,.{places}f} {response.currency}".rstrip() + ".")
 
 
 def _print_api_usage(response: analytics_pb2.CostResponse) -> None:

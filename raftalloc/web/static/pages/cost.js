@@ -12,7 +12,8 @@ import { pagedTable, table } from "../widgets/table.js";
 import { DIMENSIONS, costCell } from "./tokens.js";
 
 const SET_PRICES = "raftalloc price set cpu=0.04 gpu=3.5 --currency USD";
-const GROUPINGS = ["team", "agent_type", "agent", "workflow", "pool", "kind", "model"];
+const LINES = "line_item";
+const GROUPINGS = ["team", "agent_type", "agent", "workflow", "pool", "kind", "model", LINES];
 const NO_PERIOD = { range: "", month: "", from: "", to: "" };
 const MONTHS = 12;
 const SERIES_MAX = 7;
@@ -23,7 +24,7 @@ export default {
   view({ quota = "", by = "team", q, month, from, to }) {
     const dates = month ? { month } : (from || to) && { from, to };
     const [last_ms, picker] = rangePicker(["24h", "7d", "30d", "90d"], dates ? "" : "30d", NO_PERIOD);
-    const args = { ...(dates || { last_ms }), quota, by, ...rowFilters() };
+    const args = { ...(dates || { last_ms }), quota, ...(by === LINES ? { lines: true } : { by }), ...rowFilters() };
     const result = query("cost", { ...args, daily: true });
     const zone = result.data?.timezone || "UTC";
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
@@ -84,13 +85,15 @@ function dailyChart({ groups, day_start_ms, timezone, currency }) {
 function report(cost, by, search) {
   const { groups, total, idle, fleet, unpriced, savings, warnings, api_usage, day_start_ms, idle_pools, unused_nodes } = cost;
   const rows = groups.filter((row) => matches(search, row.group));
+  const lines = cost.lines.filter((row) => matches(search, row.team, row.agent_type, row.item, row.model, row.gpu_model));
+  const grouped = by === LINES ? lines.length && lineTable(lines) : rows.length && groupTable(rows, total, by);
   return [
     notes(warnings),
     total > 0 || idle > 0 || fleet > 0
       ? [
           tiles(cost),
           total > 0 && day_start_ms.length > 0 && dailyChart(cost),
-          panel(`By ${words(by)}`, rows.length ? groupTable(rows, total, by) : empty(groups.length ? "No name matches." : "Nothing is charged."), filterBox("q", "Filter by name")),
+          panel(`By ${words(by)}`, grouped || empty(groups.length ? "No name matches." : "Nothing is charged."), filterBox("q", "Filter by name")),
         ]
       : panel("", unpriced.length ? empty("No usage in this period has a price.", SET_PRICES) : empty("Nothing was charged in this period.")),
     api_usage.length > 0 && panel("API usage", apiTable(cost)),
@@ -108,6 +111,18 @@ function groupTable(rows, total, by) {
     ["Share", (row) => meter(total, [[row.total, "used"]]), "meter-cell"],
     ...(hasResources(rows) ? [figure("Allocated", "allocated"), figure("Reserved", "reserved"), figure("API calls", "api")] : []),
     ["Total", (row) => h("strong", money(row.total)), "number"],
+  ]);
+}
+
+function lineTable(lines) {
+  const model = (row) => row.model || row.gpu_model;
+  return pagedTable(lines, (row) => JSON.stringify([row.team, row.agent_type, row.item, model(row), row.incomplete]), [
+    ["Quota", (row) => (row.agent_type ? quotaLink(row.agent_type) : muted("none"))],
+    ["Item", (row) => stacked(h("strong.name", h("bdi", row.item)), row.note)],
+    ["Model", (row) => h("bdi.name", model(row))],
+    ["Quantity", (row) => number(Number(row.quantity)), "number"],
+    ["Unit", (row) => row.unit],
+    ["Amount", (row) => (row.incomplete ? badge("unpriced") : h("strong", { title: row.amount }, money(row.cost))), "number"],
   ]);
 }
 
