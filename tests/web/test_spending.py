@@ -1,5 +1,6 @@
 """Chromium serves scoped teams that only call LLMs, beside a team that uses the fleet."""
 
+import csv
 import re
 
 import pytest
@@ -226,6 +227,25 @@ def test_the_export_follows_the_name_filter(site):
         main.get_by_role("button", name="Export CSV").click()
     lines = download.value.path().read_text().splitlines()
     assert [each.partition(",")[0] for each in lines] == ["agent", "evals_1"]
+
+
+def test_a_tenant_sees_and_exports_only_its_own_lines(site):
+    def export(main):
+        with site.page.expect_download() as download:
+            main.get_by_role("button", name="Export CSV").click()
+        rows = csv.DictReader(download.value.path().read_text().splitlines())
+        return [(each["quota"], each["item"], each["quantity"], each["amount"]) for each in rows]
+
+    main = site.visit("cost", by="line_item")
+    amounts = cells(panel(main, "By line item"), "Amount")
+    expect(amounts).to_have_text(["9.00", "0.00", "0.004", "0.00"])
+    assert export(main) == [
+        ("evals", "openai:input_tokens", "9000", "9.00"),
+        ("evals", "openai:requests", "1", "0.00"),
+        ("research", "openai:input_tokens", "4", "0.004"),
+        ("research", "openai:requests", "1", "0.00"),
+    ]
+    assert len(export(site.visit("cost", by="line_item", q="INPUT"))) == 2
 
 
 def test_the_ui_works_under_a_path_prefix(site):

@@ -93,7 +93,11 @@ def _list_charges(
         model = "+".join(dict.fromkeys(models)) if base_kind(kind) == GPU else ""
         item = _Item("", model, kind, node_class, not pricing.has_rate(kind, label))
         unit_ms = sum(values)
-        yield team, quota, (item, unit_ms, pricing.table.resources.scaled_cost(kind, label, unit_ms))
+        yield (
+            team,
+            quota,
+            (item, unit_ms, pricing.table.resources.scaled_cost(kind, label, unit_ms)),
+        )
     calls = history.totals(BILL_MEASURES, (TEAM, AGENT_TYPE, *BILL_DIMENSIONS), **filters)
     for (team, quota, provider, model), bill in collect_bills(calls.items()).items():
         for charge in _split_bill(pricing, provider, model, bill):

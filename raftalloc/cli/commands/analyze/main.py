@@ -365,7 +365,8 @@ def cost(
     lines: Annotated[
         bool,
         typer.Option(
-            "--lines", help="Show a row for each quota and item, with its quantity and exact amount."
+            "--lines",
+            help="Show a row for each quota and item, with its quantity and exact amount.",
         ),
     ] = False,
 ) -> None:

@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+from decimal import Decimal
 
 import pytest
 
@@ -106,20 +107,36 @@ def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     assert "gpu has no price" in result.stderr
     assert "plus unpriced usage" in result.stdout
     both = cli("price set llm:tokens=1 llm:input_tokens=2", 2)
-    assert "both tokens and input_tokens" in both.stderr
+    assert "both tokens and their parts" in both.stderr
     assert "cpu" not in cli("price delete cpu").stdout
     assert "has no price" in cli("price delete cpu", 1).stderr
 
 
 @pytest.mark.slow
 def test_months_follow_the_billing_time_zone(cli, busy):
-    cli("price set --timezone asia/kolkata")
+    cli("price set --timezone asia/kolkata --effective 2024-01-01")
     assert "Asia/Kolkata" in cli("price set cpu=1").stdout
     period = json.loads(cli("analyze cost --month 2024-11 --json").stdout)["period"]
     assert (period["from_ms"], period["until_ms"]) == (1_730_399_400_000, 1_732_991_400_000)
     assert "10-31 18:30:00Z to 2024-11-30 18:30" in cli("usage report --month 2024-11").stdout
     assert "10-31 23:00" in cli("usage report --month 2024-11 --timezone Europe/Berlin").stdout
     assert "out of service" in cli("analyze cost").stdout
+
+
+@pytest.mark.slow
+def test_lines_are_the_same_in_every_form(cli, replica, busy):
+    cli("price set gpu:a100=3600")
+    busy.release()
+    printed = json.loads(cli("analyze cost --lines --json").stdout)
+    cpu, gpu = printed["lines"]
+    assert (cpu["item"], cpu["model"], cpu["incomplete"]) == ("cpu", "", True)
+    assert (gpu["quota"], gpu["item"], gpu["model"]) == (FORMULA, "gpu", "A100")
+    assert float(gpu["amount"]) == printed["total"] == pytest.approx(replica.analyze_cost().total)
+    assert replica.analyze_cost(lines=True).lines[1].amount == gpu["amount"]
+    _, row = csv.DictReader(cli("analyze cost --lines --csv").stdout.splitlines())
+    assert (row["quota"], row["amount"]) == (f"'{FORMULA}", gpu["amount"])
+    assert f"Total: {Decimal(gpu['amount']):,f}." in cli("analyze cost --lines").stdout
+    assert "--lines" in cli("analyze cost --lines --by pool", 2).stderr
 
 
 @pytest.mark.slow
