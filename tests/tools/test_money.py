@@ -1,12 +1,16 @@
-"""Budgets, reports and simulations equal an independent ledger."""
+"""Budgets, reports and simulations equal an independent ledger, and only a past date changes a bill."""
 
+from collections import Counter
 from fractions import Fraction
 
 import pytest
 
-from raftalloc.core.model.accounting import pricing
+from raftalloc.core.model.accounting import call_prices
+from raftalloc.server.edits.prices.merge import PriceHistory
 from tools.money.checks import Mismatch
-from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, Job, Ledger, Price, period_bounds
+from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, Job, Ledger, period_bounds
+from tools.money.prices import Edit, Price, PriceList
+from tools.money.routes import find_undrawn
 from tools.money.workload import run_seed
 
 HEAVY_SEEDS = [pytest.param(seed, marks=pytest.mark.heavy) for seed in range(3, 40)]
@@ -19,8 +23,36 @@ def test_money_equals_the_ledger(seed):
     assert counts["Throttle/Acquire"]
 
 
-def test_free_cached_tokens_are_noticed(monkeypatch):
-    monkeypatch.setattr(pricing, "_fill_gaps", dict)
+@pytest.mark.heavy
+def test_every_route_to_the_prices_is_drawn():
+    counts = Counter()
+    for seed in range(40):
+        counts += run_seed(seed)
+        if not find_undrawn(counts):
+            return
+    assert find_undrawn(counts) == []
+
+
+def test_a_new_route_to_the_prices_is_noticed():
+    """Draw a new one in tools/money/edits.py, and then count it here."""
+    routes = Counter(name.replace(".", " ").split()[0] for name in find_undrawn(Counter()))
+    assert routes == {
+        "rpc": 3,
+        "PricePatch": 12,
+        "PriceImport": 6,
+        "file": 6,
+        "manager": 5,
+        "cli": 18,
+    }
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "fault"),
+    [(call_prices, "fill_gaps", dict), (PriceHistory, "covers_past", lambda *_: True)],
+    ids=["free cached tokens", "a new price covers the past"],
+)
+def test_a_planted_fault_is_noticed(monkeypatch, owner, name, fault):
+    monkeypatch.setattr(owner, name, fault)
     with pytest.raises(Mismatch):
         run_seed(0)
 
@@ -36,12 +68,13 @@ def test_periods_are_those_of_the_calendar():
 
 @pytest.mark.parametrize(("period", "length_ms"), [("day", 0), ("rolling", DAY_MS)])
 def test_ledger_finds_a_job_that_a_scheduled_price_takes_over_budget(period, length_ms):
-    ledger = Ledger(0, prices=[Price("gpu", "", 0, Fraction(1))])
+    ledger = Ledger(0, prices=PriceList((Price("gpu", "", 0, Fraction(1)),)))
     budget = ledger.add_budget("a", period, length_ms, Fraction(10))
     ledger.jobs = {
         1: Job("a", "", (("gpu", 1000),), 10 * HOUR_MS, 0),
         2: Job("a", "", (("gpu", 1000),), NEVER, 0),
     }
     assert not list(ledger.find_overspending({}))
-    ledger.prices.append(Price("gpu", "", 9 * HOUR_MS, Fraction(3)))
+    rise = Edit((Price("gpu", "", 9 * HOUR_MS, Fraction(3)),))
+    ledger.set_prices(ledger.prices.edited(rise, 1))
     assert set(ledger.find_overspending({})) == {(budget, 2)}

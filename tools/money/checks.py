@@ -3,10 +3,11 @@
 import json
 from collections import Counter
 from fractions import Fraction
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftalloc.api.v1 import analytics_pb2, ledger_pb2, quotas_pb2
-from tools.money.ledger import HOUR_MS, NEVER, ROLLING, UNIT, team_of
+from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, ROLLING, UNIT, team_of
+from tools.money.prices import RESOURCES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -19,11 +20,18 @@ NANO = Fraction(1, 10**9)
 PICO = Fraction(1, 10**12)
 ROUNDING = 10 * NANO
 """Budgets show billionths, and round each part of their earlier spending."""
-RESOURCES = ("gpu", "cpu")
 
 
 class Mismatch(AssertionError):
     """The product and the ledger disagree."""
+
+
+class Bills(NamedTuple):
+    """All bills before a time, by day, quota and item, and the bounds of the last closed month."""
+
+    lines: list[str]
+    currency: str
+    closed_month: tuple[int, int]
 
 
 def period_name(budget: quotas_pb2.Budget) -> str:
@@ -83,29 +91,63 @@ class Checks:
         _compare(f"what-if of {budget}", found, expected, ROUNDING)
 
     async def cost_report(self, from_ms: int, until_ms: int, quota: str) -> None:
-        """Check each team's row, the total, and the filter for one quota. An end of 0 means now."""
+        """Check each team's row and lines, the total, and the filter for one quota. An end of 0 means now."""
         costs = self._ledger.costs_by_path(from_ms, until_ms or NEVER)
         teams = Counter[str]()
         for path, cost in costs.items():
             teams[team_of(path) or "(none)"] += cost
-        request = analytics_pb2.CostRequest(by="team", from_ms=from_ms, until_ms=until_ms)
+        request = analytics_pb2.CostRequest(
+            by="team", from_ms=from_ms, until_ms=until_ms, lines=True
+        )
         report = await self._replica.call("Analytics/Cost", request)
+        lines = Counter[str]()
+        for line in report.lines:
+            lines[line.team or "(none)"] += Fraction(line.amount)
         rows = {each.group: each.total for each in report.groups}
         for team in sorted(teams.keys() | rows.keys()):
+            _compare(f"lines of team {team}", lines[team], teams[team], NANO)
             _compare(f"cost of team {team}", rows.get(team, 0), teams[team], NANO)
         _compare("total cost", report.total, teams.total(), NANO)
-        if report.unpriced and not self._ledger.may_lack_token_prices():
+        if report.unpriced and not self._ledger.may_lack_prices():
             raise Mismatch(f"the cost report leaves out {report.unpriced}")
         if under := [cost for path, cost in costs.items() if quota in path and cost]:
             request.quota = quota
             report = await self._replica.call("Analytics/Cost", request)
             _compare(f"cost under {quota}", report.total, sum(under), NANO)
 
+    async def _read_days(self, **period: Any) -> analytics_pb2.CostResponse:
+        """Read the lines of each day, which is several times quicker than a whole report."""
+        request = analytics_pb2.CostRequest(line_step_ms=DAY_MS, **period)
+        report: analytics_pb2.CostResponse = await self._replica.call("Analytics/Cost", request)
+        return report
+
+    async def read_bills(self, until_ms: int, month: str) -> Bills:
+        """Read the bills before a time, and the bounds of a closed month."""
+        report = await self._read_days(from_ms=1, until_ms=until_ms)
+        expected = self._ledger.costs_by_path(1, until_ms).total()
+        _compare("earlier bills", sum(each.cost for each in report.lines), expected, NANO)
+        lines = sorted(" ".join(str(each).split()) for each in report.lines)
+        return Bills(lines, report.currency, await self.read_month(month))
+
+    async def read_month(self, month: str) -> tuple[int, int]:
+        period = (await self._read_days(month=month)).period
+        return period.from_ms, period.until_ms
+
+    async def read_call_cost(self, at_ms: int) -> float:
+        """Return the cost of the calls of one millisecond."""
+        report = await self._read_days(from_ms=at_ms, until_ms=at_ms + 1)
+        return sum(each.cost for each in report.lines if each.provider)
+
     async def usage_report(self, from_ms: int, until_ms: int) -> None:
         """Check each team's amounts, and their cost at the present prices, since this report has no dates."""
         ledger = self._ledger
-        listed = ledger.price_list(ledger.now_ms, len(ledger.prices))
-        prices = {key: price for key, price in listed.items() if key[0] in RESOURCES}
+        listed = ledger.prices.current(ledger.now_ms)
+        prices = {(kind, ""): Fraction() for kind in RESOURCES}
+        prices |= {
+            key[:2]: each.amount or Fraction()
+            for key, each in listed.items()
+            if key[0] in RESOURCES
+        }
         request = ledger_pb2.ReportRequest(by="team", from_ms=from_ms, until_ms=until_ms)
         for (kind, node_class), price in prices.items():
             request.rates.add(kind=kind, node_class=node_class, micros_per_hour=int(price * 10**6))
@@ -127,6 +169,17 @@ class Checks:
         micros = {each.group: each.micros for each in report.costs if each.account == "used"}
         for team in sorted(costs.keys() | micros.keys()):
             _compare(f"micros of team {team}", micros.get(team, 0), costs[team] * 10**6, 0.5)
+
+
+def compare_bills(before: Bills, after: Bills) -> None:
+    """Check that an edit left the earlier bills alone. Naming the first currency is no change."""
+    if before.lines != after.lines:
+        old, new = set(before.lines), set(after.lines)
+        raise Mismatch(f"an earlier bill changed from {sorted(old - new)} to {sorted(new - old)}")
+    if before.currency not in ("", after.currency):
+        raise Mismatch(f"the currency changed from {before.currency} to {after.currency}")
+    if before.closed_month != after.closed_month:
+        raise Mismatch(f"a closed month moved from {before.closed_month} to {after.closed_month}")
 
 
 def _compare(

@@ -2,11 +2,13 @@
 
 from collections import Counter
 from dataclasses import dataclass, field
-from datetime import datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 from fractions import Fraction
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 from zoneinfo import ZoneInfo
+
+from tools.money.prices import INPUT, OUTPUT, PriceList, fill_gaps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -21,7 +23,8 @@ ROLLING_STEPS = 24
 EARLIER_STEPS_LATE = 6
 """Spending from before a rolling budget is read in parts, and can leave the window this many steps late."""
 CALENDAR_PERIODS = ("day", "week", "month")
-TOKENS = ("input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens")
+BOOKER = "booker"
+"""The quota of all reservations. It draws nothing from them, and runs nothing else."""
 
 Path = tuple[str, ...]
 """A quota and its ancestors, root first. It is empty for usage that no one pays for."""
@@ -53,15 +56,6 @@ def team_of(path: Path) -> str:
     return path[2 if path[1] == "default" else 1] if path else ""
 
 
-class Price(NamedTuple):
-    """The price of a resource for an hour on a class of nodes, or of a million of a model's tokens."""
-
-    name: str
-    variant: str
-    effective_ms: int
-    amount: Fraction
-
-
 class Job(NamedTuple):
     """A live allocation. `ends_ms` is `NEVER` without a duration, and `replaces` is 0 outside a migration."""
 
@@ -73,26 +67,30 @@ class Job(NamedTuple):
 
 
 class Run(NamedTuple):
-    """A span in which a job did not change, while the first `known` prices had been set."""
+    """A span in which a job did not change, nor the `known` prices."""
 
     path: Path
     job: Job
     from_ms: int
     until_ms: int
-    known: int
+    known: PriceList
 
 
 class Call(NamedTuple):
+    """A call whose `carried` kinds of token cost `nanos` by its own account."""
+
     path: Path
     model: str
     counts: Mapping[str, int]
     at_ms: int
-    known: int
+    known: PriceList
+    carried: tuple[str, ...]
+    nanos: int
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """A cost budget that was set at `set_ms`, after `earlier` entries of usage and `known` prices.
+    """A cost budget that was set at `set_ms`, after `earlier` entries of usage, at the `known` prices.
 
     In its first calendar period, it counts that usage from `counted_from_ms`.
     """
@@ -103,7 +101,7 @@ class Budget:
     amount: Fraction
     set_ms: int
     earlier: int
-    known: int
+    known: PriceList = field(repr=False)
     counted_from_ms: int
 
     @property
@@ -113,15 +111,18 @@ class Budget:
 
 @dataclass(slots=True)
 class Ledger:
-    """Everything that ran or was called, and every price in the order in which it was set."""
+    """Everything that ran or was called, and the prices as they are now."""
 
     now_ms: int
     parents: dict[str, str] = field(default_factory=lambda: {"root": "", "default": "root"})
-    prices: list[Price] = field(default_factory=list)
+    prices: PriceList = field(default_factory=PriceList)
     usage: list[Run | Call] = field(default_factory=list)
     jobs: dict[int, Job] = field(default_factory=dict)
+    bookings: list[tuple[int, Job]] = field(default_factory=list)
+    """The start of each reservation, and its capacity."""
     budgets: list[Budget] = field(default_factory=list)
-    zone: str = ""
+    zone: str = "UTC"
+    """The zone that budgets follow now."""
     _carried: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The periods in which the zone last changed."""
     _costs: dict[tuple[object, ...], Fraction] = field(default_factory=dict)
@@ -134,8 +135,8 @@ class Ledger:
         return (*self.path(self.parents.get(quota, "default")), quota) if quota else ()
 
     def advance(self, until_ms: int) -> None:
-        """Charge the live jobs. A replacement is free while its original lasts."""
-        known = len(self.prices)
+        """Charge the live jobs and open reservations. A replacement is free while its original lasts."""
+        known = self.prices
         for number, job in self.jobs.items():
             path = () if job.replaces else self.path(job.agent_type)
             run = Run(path, job, self.now_ms, min(until_ms, job.ends_ms), known)
@@ -148,22 +149,52 @@ class Ledger:
             else:
                 self._open_runs[number] = len(self.usage)
                 self.usage.append(run)
+        for start_ms, job in self.bookings:
+            span = max(self.now_ms, start_ms), min(until_ms, job.ends_ms)
+            if span[0] < span[1]:
+                self.usage.append(Run(self.path(BOOKER), job, *span, known))
         self.now_ms = until_ms
+        self._follow_zone()
 
-    def add_call(self, agent_type: str, model: str, counts: Mapping[str, int]) -> None:
-        self.usage.append(Call(self.path(agent_type), model, counts, self.now_ms, len(self.prices)))
+    def delay_bookings(self, until_ms: int) -> None:
+        """A reservation that is due to open during an outage opens at its end."""
+        self.bookings = [
+            (until_ms if self.now_ms < start_ms < until_ms else start_ms, job)
+            for start_ms, job in self.bookings
+        ]
+
+    def add_call(
+        self,
+        agent_type: str,
+        model: str,
+        counts: Mapping[str, int],
+        carried: tuple[str, ...],
+        nanos: int,
+    ) -> None:
+        path = self.path(agent_type)
+        self.usage.append(Call(path, model, counts, self.now_ms, self.prices, carried, nanos))
 
     def add_budget(self, quota: str, period: str, length_ms: int, amount: Fraction) -> Budget:
         self._open_runs.clear()
-        moment = self.now_ms, len(self.usage), len(self.prices)
+        moment = self.now_ms, len(self.usage), self.prices
         from_ms = 0 if period == ROLLING else self._bill_start_ms(period)
         self.budgets.append(Budget(quota, period, length_ms, amount, *moment, from_ms))
         return self.budgets[-1]
 
     # Periods
 
-    def set_zone(self, zone: str) -> None:
-        """End each current period at the zone's boundary nearest to its end, unless that has passed."""
+    def closed_month(self) -> str:
+        """Return the latest month that has ended, such as `2027-01`."""
+        middle_ms = self.bounds("month", self.now_ms)[0] - 15 * DAY_MS
+        return f"{datetime.fromtimestamp(middle_ms // 1000, UTC):%Y-%m}"
+
+    def next_zone_ms(self) -> int:
+        return min((at_ms for at_ms, _ in self.prices.zones if at_ms > self.now_ms), default=NEVER)
+
+    def _follow_zone(self) -> None:
+        """End each current period at a new zone's boundary nearest to its end, unless that has passed."""
+        if (zone := self.prices.zone_at(self.now_ms)) == self.zone:
+            return
         for period in CALENDAR_PERIODS:
             start_ms, end_ms = self.bounds(period, self.now_ms)
             nearest_ms = nearest_boundary(period, end_ms, zone)
@@ -186,63 +217,49 @@ class Ledger:
 
     # Prices
 
-    def may_lack_token_prices(self) -> bool:
-        """Return whether output began without a price, while input was free at some time."""
-        has_output = ("output_tokens", "") in self.price_list(0, len(self.prices))
-        amounts = (each.amount for each in self.prices if each.name == "input_tokens")
-        return not (has_output or all(amounts))
+    def set_prices(self, prices: PriceList) -> None:
+        self.prices = prices
+        self._follow_zone()
 
-    def price_list(self, at_ms: int, known: int) -> dict[tuple[str, str], Fraction]:
-        """Return the prices in effect at a time. Of two with one date, the later one counts."""
-        dated = sorted(self.prices[:known], key=lambda each: each.effective_ms)
-        return {each[:2]: each.amount for each in dated if each.effective_ms <= at_ms}
+    def may_lack_prices(self) -> bool:
+        """Return whether some usage has no price, or only prices of 0 to derive one from."""
+        return any(map(self._may_lack_price, self.usage))
 
-    def cost(self, item: Run | Call, from_ms: int, until_ms: int, known: int) -> Fraction:
+    def _may_lack_price(self, item: Run | Call) -> bool:
+        if isinstance(item, Call):
+            stated = self.prices.of_model(item.model, item.at_ms).stated
+            return not (stated.get(INPUT) or stated.get(OUTPUT))
+        return any(
+            self.prices.of_resource(kind, item.job.node_class, at_ms) is None
+            for at_ms, _ in _split(item.from_ms, item.until_ms, self.prices)
+            for kind, _ in item.job.resources
+        )
+
+    def cost(self, item: Run | Call, from_ms: int, until_ms: int, known: PriceList) -> Fraction:
         """Return the cost of the part of some usage that lies in a span."""
         if isinstance(item, Call):
             is_inside = from_ms <= item.at_ms < until_ms
-            return self._call_cost(item, known) if is_inside else Fraction()
+            return _call_cost(item, known) if is_inside else Fraction()
         key = item.job, max(from_ms, item.from_ms), min(until_ms, item.until_ms), known
         if key not in self._costs:
-            self._costs[key] = self._run_cost(*key)
+            self._costs[key] = _run_cost(*key)
         return self._costs[key]
-
-    def _run_cost(self, job: Job, from_ms: int, until_ms: int, known: int) -> Fraction:
-        total = Fraction()
-        if from_ms >= until_ms:
-            return total
-        dates = {each.effective_ms for each in self.prices[:known]}
-        cuts = [from_ms, *sorted(each for each in dates if from_ms < each < until_ms), until_ms]
-        for start_ms, end_ms in pairwise(cuts):
-            prices = self.price_list(start_ms, known)
-            for kind, amount in job.resources:
-                price = _own_or_shared(prices, kind, job.node_class) or 0
-                total += price * Fraction(amount * (end_ms - start_ms), UNIT * HOUR_MS)
-        return total
-
-    def _call_cost(self, call: Call, known: int) -> Fraction:
-        """A cached token without a price costs what input does, and any other the highest price."""
-        listed = self.price_list(call.at_ms, known)
-        prices = {name: _own_or_shared(listed, name, call.model) for name in call.counts}
-        highest = max(prices[name] or 0 for name in TOKENS)
-        for name in TOKENS:
-            if prices[name] is None:
-                prices[name] = prices["input_tokens"] if name.startswith("cache") else highest
-        return Fraction(sum((prices[name] or 0) * n for name, n in call.counts.items()), 10**6)
 
     # Reports, which use every price that is known now
 
     def costs_by_path(self, from_ms: int, until_ms: int) -> Counter[Path]:
         costs = Counter[Path]()
         for item in self.usage:
-            costs[item.path] += self.cost(item, from_ms, until_ms, len(self.prices))
+            costs[item.path] += self.cost(item, from_ms, until_ms, self.prices)
         return costs
 
     def amounts(self, from_ms: int, until_ms: int) -> Counter[tuple[str, str, str]]:
-        """Return unit-milliseconds by (team, kind, class), and counts by (team, dimension, model)."""
+        """Return used unit-milliseconds by (team, kind, class), and counts by (team, dimension, model)."""
         amounts = Counter[tuple[str, str, str]]()
         for item in self.usage:
             team = team_of(item.path)
+            if team == BOOKER:
+                continue
             if isinstance(item, Run):
                 span_ms = max(0, min(until_ms, item.until_ms) - max(from_ms, item.from_ms))
                 for kind, amount in item.job.resources:
@@ -304,7 +321,7 @@ class Ledger:
         """Return the rest of the work with a duration, as if each migration ended now."""
         originals = {job.replaces for job in jobs.values()}
         return [
-            Run(path, job, self.now_ms, job.ends_ms, len(self.prices))
+            Run(path, job, self.now_ms, job.ends_ms, self.prices)
             for number, job in sorted(jobs.items())
             if job.ends_ms != NEVER and number not in originals
             if budget.quota in (path := self.path(job.agent_type))
@@ -318,7 +335,7 @@ class Ledger:
         last_ms = max((run.until_ms for run in runs), default=0)
         if budget.period == ROLLING:
             changes = {self.now_ms, *(run.until_ms for run in runs)}
-            changes.update(each.effective_ms for each in self.prices)
+            changes.update(each.effective_ms for each in self.prices.entries)
             for at_ms in sorted(each for each in changes if self.now_ms <= each <= last_ms):
                 yield at_ms - budget.length_ms, at_ms
                 yield at_ms, at_ms + budget.length_ms
@@ -333,7 +350,31 @@ def _is_new(job: Job, before: Job | None) -> bool:
     return before is None or job._replace(replaces=0) != before._replace(replaces=0)
 
 
-def _own_or_shared(
-    prices: Mapping[tuple[str, str], Fraction], name: str, variant: str
-) -> Fraction | None:
-    return prices.get((name, variant), prices.get((name, "")))
+def _split(from_ms: int, until_ms: int, prices: PriceList) -> Iterable[tuple[int, int]]:
+    """Cut a span at the dates of the prices."""
+    dates = {each.effective_ms for each in prices.entries if from_ms < each.effective_ms < until_ms}
+    return pairwise([from_ms, *sorted(dates), until_ms]) if from_ms < until_ms else ()
+
+
+def _run_cost(job: Job, from_ms: int, until_ms: int, prices: PriceList) -> Fraction:
+    total = Fraction()
+    for start_ms, end_ms in _split(from_ms, until_ms, prices):
+        for kind, amount in job.resources:
+            price = prices.of_resource(kind, job.node_class, start_ms) or 0
+            total += price * Fraction(amount * (end_ms - start_ms), UNIT * HOUR_MS)
+    return total
+
+
+def _call_cost(call: Call, prices: PriceList) -> Fraction:
+    """Take the tokens with an own price off a call's own cost, at the flat list price."""
+    own, flat, stated, share = prices.of_model(call.model, call.at_ms)
+    per_million = dict(fill_gaps(stated))
+    total = Fraction()
+    if call.carried and share is not None:
+        total = share * Fraction(call.nanos, 10**9)
+        included = fill_gaps(flat)
+        for name in call.carried:
+            per_million[name] = own[name] - included[name] if name in own and flat else Fraction()
+    return total + Fraction(
+        sum(per_million.get(name, 0) * n for name, n in call.counts.items()), 10**6
+    )

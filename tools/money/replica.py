@@ -126,7 +126,7 @@ class Replica:
             self._running = await open_replica(
                 config, REPLICA_ID, ports=ports, directory=self._directory, on_fatal=lambda _: None
             )
-        self._transport = LocalTransport(self._running.dispatcher)
+        self.transport = LocalTransport(self._running.dispatcher)
         await self._running.wait_until_leader()
 
     async def close(self) -> None:
@@ -143,7 +143,7 @@ class Replica:
         """Call an RPC, such as `Allocator/Allocate`."""
         service, _, method = name.partition("/")
         output = SERVICES[f"{PACKAGE}.{service}"].methods_by_name[method].output_type
-        response, _ = await self._transport.unary(
+        response, _ = await self.transport.unary(
             f"/{PACKAGE}.{name}", request, GetMessageClass(output), timeout=CALL_SECONDS
         )
         return response

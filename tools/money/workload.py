@@ -1,4 +1,4 @@
-"""Run one seed's mix of jobs, calls, prices, quotas, budgets, zones and restarts, and record it in the ledger."""
+"""Run one seed's mix of work, prices, quotas, budgets, zones and restarts, and record it in the ledger."""
 
 import asyncio
 from collections import Counter
@@ -13,28 +13,31 @@ from raftalloc.api.v1 import (
     analytics_pb2,
     fleet_pb2,
     quotas_pb2,
+    reservations_pb2,
     simulation_pb2,
     throttle_pb2,
 )
 from raftalloc.core.machine import next_due_ms
-from raftalloc.errors import Rejected
+from raftalloc.errors import ConfigError, InvalidRequest, Rejected
 from raftalloc.server.past_spending import list_incomplete
 from raftalloc.service.billing_zone import due_calendars
-from tools.money.checks import RESOURCES, Checks, Mismatch
+from tools.money.checks import Checks, Mismatch, compare_bills
+from tools.money.edits import MODELS, ZONES, Edits, Step
 from tools.money.ledger import (
+    BOOKER,
     DAY_MS,
     HOUR_MS,
     NEVER,
     ROLLING,
-    TOKENS,
     UNIT,
     Budget,
     Job,
     Ledger,
-    Price,
     period_bounds,
 )
+from tools.money.prices import CACHE_WRITE, INPUT, OUTPUT, TOKENS, Edit, PriceList, Refused
 from tools.money.replica import CALL_SECONDS, Replica
+from tools.money.routes import PROVIDER, CommandFailed, Routes
 from tools.simulation.rng import RandomSource
 
 if TYPE_CHECKING:
@@ -42,24 +45,17 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-ACTIONS = 70
+ACTIONS = 35
 YEAR_START_MS = 1_798_761_600_000
-PROVIDER = "acme"
-MODELS = ("small", "large")
 NODES = {"n1": "spot", "n2": "spot", "n3": "dear", "n4": "plain"}
 """The class of each node. `plain` never has a price of its own."""
-FIRST_QUOTAS = {"org": "root", "vision": "org", "speech": "root"}
+FIRST_QUOTAS = {"org": "root", "vision": "org", "speech": "root", BOOKER: "root"}
 LATE_QUOTAS = ("early", "trial")
 AGENT_TYPES = ("vision", "speech", *LATE_QUOTAS)
 PERIODS = (("day", 0), ("day", 0), ("week", 0), ("month", 0))
 WINDOWS = ((ROLLING, 12 * HOUR_MS), (ROLLING, 2 * DAY_MS))
-PRICE_KEYS = (
-    *(("gpu", name) for name in ("", "spot", "dear") * 2),
-    ("cpu", ""),
-    *((name, model) for name in (*TOKENS, "requests") for model in ("", "large")),
-)
-ZONES = ("", "Europe/Berlin", "America/Santiago", "Australia/Adelaide")
-"""Santiago changes its clocks at midnight, and Adelaide's days begin on the half hour."""
+CARRIED_NANOS = dict(zip(TOKENS, (3_100, 7_300, 290, 4_100, 5_900), strict=True))
+"""What a token costs by a call's own account. No flat list price equals it, as for a higher tier."""
 BUDGETS_MAX = 6
 POLL_SECONDS = 0.002
 
@@ -86,13 +82,23 @@ class Workload:
         # Any twelve consecutive seeds meet both clock changes and a month's end in each zone.
         zone, hours = ZONES[seed % len(ZONES)], 23 + seed % 3
         boundary_ms = _pick_boundary_ms(rng, zone, hours)
-        self._start_ms = boundary_ms - rng.randrange(DAY_MS if zone and hours != 24 else 2 * DAY_MS)
-        self._ledger = Ledger(self._start_ms)
-        self._ledger.set_zone(zone)
-        self._replica = Replica(directory, self._start_ms)
+        self._start_ms = boundary_ms - rng.randrange(
+            DAY_MS if zone != "UTC" and hours != 24 else 2 * DAY_MS
+        )
+        self._ledger = Ledger(self._start_ms, prices=PriceList(zones=((0, zone),)), zone=zone)
+        self._replica = Replica(f"{directory}/data", self._start_ms)
         self._checks = Checks(self._replica, self._ledger, has_round_prices=rng.happens(0.7))
         self._trace = trace
         self._counts = Counter[str]()
+        self._edits = Edits(
+            rng,
+            self._ledger,
+            Routes(self._replica, directory, self._counts, trace),
+            self._pick_later_time,
+            has_round_prices=self._checks.has_round_prices,
+        )
+        self._has_moved_months = False
+        self._days_max = 35 if rng.happens(0.15) else 4  # Reports take longer with each day.
         self._live: list[allocator_pb2.Allocation] = []
         self._quotas: dict[str, quotas_pb2.QuotaNode] = {}
         self._drained: list[str] = []
@@ -100,13 +106,12 @@ class Workload:
 
     async def run(self) -> Counter[str]:
         weights = {
-            self._start_job: 10, self._call_model: 6, self._pass_time: 9, self._set_price: 5,
+            self._start_job: 10, self._call_model: 9, self._pass_time: 9, self._edit_prices: 12,
             self._release: 3, self._resize: 4, self._drain: 3, self._create_quota: 1,
             self._add_budget: 2, self._add_budget_with_paused_rollups: 1, self._restart: 1,
             self._check_reports: 1, self._extend: 2, self._miss_a_price_and_an_end: 1,
+            self._reserve: 2, self._price_something_else: 2, self._close_month: 1,
         }  # fmt: skip
-        if self._ledger.zone:
-            weights[self._change_zone] = 1
         await self._replica.open()
         try:
             await self._set_up()
@@ -130,15 +135,26 @@ class Workload:
                 static=True,
             )
             await self._replica.call("Fleet/RegisterNode", node)
+        node = fleet_pb2.RegisterNodeRequest(
+            node_id="n5",
+            capacity={"cpu": 32 * UNIT},
+            attributes={"class": "spot", "pool": BOOKER},
+            static=True,
+        )
+        await self._replica.call("Fleet/RegisterNode", node)
         limit = throttle_pb2.RateLimit(name=PROVIDER)
         limit.rates.add(dimension="requests", amount=10**6, period_ms=60_000)
         await self._replica.call("Throttle/SetLimit", throttle_pb2.SetLimitRequest(limit=limit))
         for name, parent in FIRST_QUOTAS.items():
             await self._set_quota(name, parent)
-        keys = [("gpu", ""), ("gpu", "dear"), ("cpu", ""), ("input_tokens", "")]
-        keys += [("output_tokens", "")] * self._rng.happens(0.9)
-        self._ledger.prices += [Price(*key, 0, self._pick_price(key[0])) for key in keys]
-        await self._send_prices()
+        zone = analytics_pb2.SetPricesRequest(prices={"timezone": self._ledger.zone})
+        await self._replica.call("Analytics/SetPrices", zone)
+        await self._observe()
+        # A cluster without usage keeps no history, which the ledger does not model.
+        actions = [self._call_model, lambda: self._take(self._edits.first())]
+        self._rng.shuffle(actions)
+        for action in actions:
+            await action()
 
     # Commands and time
 
@@ -194,7 +210,7 @@ class Workload:
         """Fire each timer on the way at its exact time, as a simulation does."""
         while self._ledger.now_ms < until_ms:
             due_ms = await self._replica.inspect(next_due_ms)
-            self._skip_to(min(due_ms or NEVER, until_ms))
+            self._skip_to(min(due_ms or NEVER, self._ledger.next_zone_ms(), until_ms))
             await self._replica.tick()  # Balances are shown as of the last entry.
             await self._observe()
 
@@ -203,7 +219,8 @@ class Workload:
         rng, now_ms = self._rng, self._ledger.now_ms
         if rng.happens(0.8):
             return now_ms + rng.randint(1, rng.choice((60_000, HOUR_MS, 8 * HOUR_MS)))
-        dates = [each.effective_ms for each in self._ledger.prices if each.effective_ms > now_ms]
+        entries = self._ledger.prices.entries
+        dates = [each.effective_ms for each in entries if each.effective_ms > now_ms]
         boundary_ms = min([self._ledger.bounds("day", now_ms)[1], *dates])
         return max(now_ms + 1, boundary_ms + rng.choice((-1, 0, 0, 1)))
 
@@ -214,15 +231,28 @@ class Workload:
         if end_ms - start_ms != DAY_MS:
             self._note(f"time in a day of {(end_ms - start_ms) // HOUR_MS} hours")
 
+    async def _close_month(self) -> None:
+        """Be down until the month is nearly over, and check that its bill ends with its budgets' period."""
+        ledger = self._ledger
+        last_hour_ms = ledger.bounds("month", ledger.now_ms)[1] - HOUR_MS
+        if last_hour_ms - self._start_ms > self._days_max * DAY_MS:
+            return
+        if last_hour_ms > ledger.now_ms:
+            await self._restart(until_ms=last_hour_ms)
+        await self._advance_to(ledger.now_ms + 2 * HOUR_MS)
+        start_ms, _ = ledger.bounds("month", ledger.now_ms)
+        if start_ms > self._start_ms and not self._has_moved_months:
+            self._note("closed month")
+            if (end_ms := (await self._checks.read_month("last"))[1]) != start_ms:
+                raise Mismatch(f"a month's bill ends at {end_ms}, but its budgets at {start_ms}")
+
     async def _miss_a_price_and_an_end(self) -> None:
         """Schedule a price within a job's run, and be down from before that time until after its end."""
         rng, now_ms = self._rng, self._ledger.now_ms
         if ends := [each.ends_ms for each in self._live if each.ends_ms > now_ms + 1]:
             ends_ms = min(ends)
-            price = Price("cpu", "", rng.randint(now_ms + 1, ends_ms - 1), self._pick_price("cpu"))
-            self._ledger.prices.append(price)
-            self._note("scheduled price", price)
-            await self._send_prices()
+            price = self._edits.pick_price("cpu", "", rng.randint(now_ms + 1, ends_ms - 1))
+            await self._take(self._edits.set_one(price))
             await self._restart(until_ms=ends_ms + rng.randint(1, HOUR_MS))
 
     async def _restart(self, until_ms: int = 0) -> None:
@@ -233,7 +263,10 @@ class Workload:
         self._replica.saves_rollups = rng.happens(0.7)
         await self._replica.close()
         if until_ms or rng.happens(0.7):
-            self._skip_to(until_ms or self._pick_later_time())
+            # The ledger changes the zone of budgets on time.
+            until_ms = min(until_ms or self._pick_later_time(), self._ledger.next_zone_ms() - 1)
+            self._ledger.delay_bookings(until_ms)
+            self._skip_to(until_ms)
         await self._replica.open()
         self._note("restart")
         await self._observe()
@@ -298,74 +331,149 @@ class Workload:
             if await self._submit("Fleet/Drain", request):
                 self._drained.append(node_id)
 
+    async def _reserve(self) -> None:
+        """Book cores on a node that no job can use."""
+        rng, ledger = self._rng, self._ledger
+        if any(each.quota == "root" for each in ledger.budgets):
+            return  # The ledger's budgets count no reservations.
+        start_ms = self._pick_later_time()
+        duration_ms, cores = rng.randint(60_000, 20 * HOUR_MS), rng.randint(1, 4) * UNIT
+        request = reservations_pb2.ReserveRequest(
+            workflow_id="booking",
+            agent_type=BOOKER,
+            resources={"cpu": cores},
+            pool=BOOKER,
+            start_ms=start_ms,
+            duration_ms=duration_ms,
+        )
+        if await self._submit("Reservations/Reserve", request):
+            booked = Job(BOOKER, "spot", (("cpu", cores),), start_ms + duration_ms, 0)
+            ledger.bookings.append((start_ms, booked))
+
+    def _pick_counts(self) -> dict[str, int]:
+        rng = self._rng
+        counts = {name: rng.randint(1, 300_000) for name in TOKENS if rng.happens(0.6)}
+        return counts | {"requests": 1, INPUT: rng.randint(1, 100_000)}
+
     async def _call_model(self) -> None:
         rng = self._rng
         agent_type, model = rng.choice(AGENT_TYPES), rng.choice(MODELS)
-        counts = {name: rng.randint(1, 400_000) * rng.happens(0.7) for name in TOKENS}
-        counts |= {"requests": 1, "input_tokens": rng.randint(1, 100_000)}
+        await self._call(agent_type, model, self._pick_counts(), has_cost=rng.happens(0.5))
+
+    async def _call(
+        self, agent_type: str, model: str, counts: dict[str, int], *, has_cost: bool
+    ) -> bool:
+        """Make a call, and return whether it was admitted. Its cost leaves out the tokens with an own price."""
         caller = throttle_pb2.ThrottleCaller(
             name=PROVIDER, agent_id=f"{agent_type}_1", agent_type=agent_type, model=model
         )
-        cost = throttle_pb2.Cost(requests=1, input_tokens=counts["input_tokens"])
+        cost = throttle_pb2.Cost(requests=1, input_tokens=counts[INPUT])
         permit = await self._submit(
             "Throttle/Acquire", throttle_pb2.AcquireRequest(caller=caller, cost=cost)
         )
-        if permit and permit.granted:
-            self._ledger.add_call(agent_type, model, counts)
-            report = throttle_pb2.SettleRequest(
-                name=PROVIDER, permit_id=permit.permit_id, used=cost, usage=counts
-            )
-            await self._submit("Throttle/Settle", report)
+        if not (permit and permit.granted):
+            return False
+        own = self._ledger.prices.of_model(model, self._ledger.now_ms).own
+        carried = tuple(name for name in TOKENS if has_cost and name in counts and name not in own)
+        nanos = sum(CARRIED_NANOS[name] * counts[name] for name in carried)
+        self._ledger.add_call(agent_type, model, counts, carried, nanos)
+        usage = {"costed_" * (name in carried) + name: count for name, count in counts.items()}
+        report = throttle_pb2.SettleRequest(
+            name=PROVIDER,
+            permit_id=permit.permit_id,
+            used=cost,
+            usage=usage | {"cost_nanos": nanos},
+        )
+        self._note("call with its cost" if carried else "call without its cost")
+        await self._submit("Throttle/Settle", report)
+        return True
 
     # Prices
 
-    def _pick_price(self, name: str) -> Fraction:
-        if name != "gpu" and self._rng.happens(0.1):
-            return Fraction()
-        # 0.009 an hour for half a unit is a whole number of 10^-12 per millisecond.
-        micros = 9_000 if self._checks.has_round_prices else 9_001
-        most = {"cpu": 20, "requests": 10**6}.get(name, 700)
-        return Fraction(micros * self._rng.randint(1, most), 10**6)
+    async def _read_prices(self) -> analytics_pb2.GetPricesResponse:
+        response = await self._replica.call("Analytics/GetPrices", analytics_pb2.GetPricesRequest())
+        assert isinstance(response, analytics_pb2.GetPricesResponse)
+        return response
 
-    async def _set_price(self) -> None:
-        rng, now_ms = self._rng, self._ledger.now_ms
-        name, variant = rng.choice(PRICE_KEYS)
-        times = {
-            "past price": rng.randint(self._start_ms - HOUR_MS, now_ms),
-            "present price": now_ms,
-            "scheduled price": self._pick_later_time() + rng.randrange(2) * 4 * HOUR_MS,
-        }
-        when = rng.choice(list(times))
-        self._ledger.prices.append(Price(name, variant, times[when], self._pick_price(name)))
-        self._note(when, self._ledger.prices[-1])
-        await self._send_prices()
+    async def _edit_prices(self) -> None:
+        await self._take(self._edits.draw())
 
-    async def _change_zone(self) -> None:
-        self._ledger.set_zone(
-            self._rng.choice([each for each in ZONES if each != self._ledger.zone])
-        )
-        self._note("zone", self._ledger.zone)
-        await self._send_prices()
-
-    async def _send_prices(self) -> None:
-        request = analytics_pb2.SetPricesRequest()
-        request.prices.timezone = self._ledger.zone
-        latest = {each[:3]: int(each.amount * 10**6) for each in self._ledger.prices}
-        for (name, variant, at_ms), micros in latest.items():
-            if name in RESOURCES:
-                request.prices.rates.add(
-                    kind=name, node_class=variant, micros_per_hour=micros, effective_ms=at_ms
-                )
-            else:
-                request.prices.token_rates.add(
-                    provider=PROVIDER,
-                    dimension=name,
-                    model=variant,
-                    micros_per_million=micros,
-                    effective_ms=at_ms,
-                )
-        await self._replica.call("Analytics/SetPrices", request)
+    async def _take(self, step: Step) -> None:
+        """Send an edit, and check that only a past date changes an earlier bill."""
+        ledger, checks = self._ledger, self._checks
+        await self._replica.tick()
+        until_ms = ledger.now_ms - 1  # A period that ends now would take in later calls.
+        stored = await self._read_prices()
+        # Usage of the present millisecond keeps its price.
+        if not ledger.now_ms < stored.now_ms <= ledger.now_ms + 2:
+            raise Mismatch(f"an edit at {ledger.now_ms} would apply from {stored.now_ms}")
+        is_correction = ledger.prices.has_past_date(step.edit, stored.now_ms)
+        month = ledger.closed_month()
+        bills = None
+        if ledger.prices.entries and not is_correction:
+            bills = await checks.read_bills(until_ms, month)
+        self._note("correction" if is_correction else "edit")
+        if not await self._send(step, stored):
+            return
+        self._has_moved_months |= is_correction and bool(step.edit.zone)
         await self._observe()
+        await self._advance_to(stored.now_ms + 1)
+        if step.is_file:
+            await self._send(step._replace(edit=Edit(), is_export=True), await self._read_prices())
+        if bills:
+            compare_bills(bills, await checks.read_bills(until_ms, month))
+
+    async def _send(self, step: Step, stored: analytics_pb2.GetPricesResponse) -> bool:
+        """Give an edit to the cluster and the ledger. Return False if both refuse it."""
+        try:
+            expected = self._ledger.prices.edited(step.edit, stored.now_ms)
+        except Refused as refusal:
+            try:
+                await step.send()
+            except CommandFailed, ConfigError, InvalidRequest, Rejected:
+                if (await self._read_prices()).digest != stored.digest:
+                    raise Mismatch("a refused edit changed the prices") from None
+                self._note("refused edit", refusal)
+                return False
+            raise Mismatch(f"an edit was accepted, although {refusal}") from None
+        has_changes = await step.send()
+        if step.is_export and (has_changes or (await self._read_prices()).digest != stored.digest):
+            raise Mismatch("an export, or a file that was applied already, made a change")
+        self._ledger.set_prices(expected)
+        return True
+
+    async def _price_something_else(self) -> None:
+        """Make one call before and after a price is added for something that it does not use."""
+        rng, ledger = self._rng, self._ledger
+        await self._advance_to(ledger.now_ms + 1)
+        first_ms = ledger.now_ms
+        model, counts = rng.choice(MODELS), self._pick_counts()
+        name = rng.choice((*TOKENS[1:], "other model"))
+        key = name, rng.choice(("", model, model))
+        if name == "other model":
+            key = rng.choice(TOKENS), "large" if model == "small" else "small"
+        # A missing price follows that of input, output or a shorter cache write, which the call then uses.
+        unused = {OUTPUT: TOKENS[1:], CACHE_WRITE: TOKENS[3:]}.get(name, (name,))
+        counts = {each: count for each, count in counts.items() if each not in unused}
+        if name == OUTPUT and INPUT not in ledger.prices.of_model(model, first_ms).stated:
+            return
+        if any(0 < each.effective_ms - first_ms < 10 for each in ledger.prices.entries):
+            return
+        call = partial(
+            self._call, rng.choice(AGENT_TYPES), model, counts, has_cost=rng.happens(0.7)
+        )
+        if not await call():
+            return
+        await self._advance_to(first_ms + 1)
+        cost = await self._checks.read_call_cost(first_ms)
+        price = self._edits.pick_price(*key, rng.choice((0, first_ms - rng.randrange(HOUR_MS))))
+        await self._take(self._edits.set_one(price))
+        times = [first_ms, ledger.now_ms] if await call() else [first_ms]
+        await self._advance_to(ledger.now_ms + 1)
+        for at_ms in times:
+            if (found := await self._checks.read_call_cost(at_ms)) != cost:
+                raise Mismatch(f"{price} changed a call from {cost} to {found}")
+        self._note("unused price")
 
     # Quotas and budgets
 
@@ -384,6 +492,8 @@ class Workload:
         """Return a request that adds a budget, and perhaps its quota, and the arguments of `_record_budget`."""
         rng = self._rng
         quota = rng.choice((*FIRST_QUOTAS, *LATE_QUOTAS, "default", "root"))
+        if quota == BOOKER or (quota == "root" and self._ledger.bookings):
+            return None  # The ledger's budgets count no reservations.
         period, length_ms = rng.choice(PERIODS + WINDOWS)
         taken = [(each.quota, each.period, each.length_ms) for each in self._ledger.budgets]
         if (quota, period, length_ms) in taken or len(taken) >= BUDGETS_MAX:

@@ -108,7 +108,9 @@ def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
     assert "plus unpriced usage" in result.stdout
     both = cli("price set llm:tokens=1 llm:input_tokens=2", 2)
     assert "both tokens and their parts" in both.stderr
-    assert "cpu" not in cli("price delete cpu").stdout
+    assert ["cpu", "ended"] in [
+        line.split()[:2] for line in cli("price delete cpu").stdout.splitlines()
+    ]
     assert "has no price" in cli("price delete cpu", 1).stderr
 
 
