@@ -67,6 +67,8 @@ def resolve_prices(
     history.merge(entries, from_file=patch.from_file or prune, prune=prune)
     result.notes += _describe_skipped(entries, history)
     currency = _choose_currency(patch, stored.currency, history, is_billed=is_billed)
+    if not any(each.source for each in stored.token_prices) and any(map(is_imported, history)):
+        currency = currency or "USD"  # Naming it later would make the costs of past calls count.
     if patch.HasField("imported"):
         imported = PriceImport.FromString(patch.imported.SerializeToString())
         imported.effective_ms = day.match_import(imported.limit, imported.effective_ms)

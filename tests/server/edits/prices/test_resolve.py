@@ -211,3 +211,11 @@ def test_a_full_list_names_the_remedy():
 def test_invalid_pattern_is_refused(pattern):
     with pytest.raises(InvalidRequest, match="patterns"):
         run_import(NO_PRICES, {"m": {"input_tokens": 1}}, NOW_MS, patterns={"m": pattern})
+
+
+def test_a_list_in_a_file_names_the_first_currency():
+    """Otherwise the calls' own costs would count only once USD is named, and then in past bills too."""
+    stored = edit(first(prices({"cpu": 1})), prices({"llm": {"list": "openai"}}), from_file=True)
+    named = edit(stored, now_ms=NOW_MS + DAY_MS, currency="USD")
+    assert of_model(stored, NOW_MS) == of_model(named, NOW_MS)
+    assert stored.currency == "USD"
