@@ -85,7 +85,8 @@ class Workload:
         self._start_ms = boundary_ms - rng.randrange(
             DAY_MS if zone != "UTC" and hours != 24 else 2 * DAY_MS
         )
-        self._ledger = Ledger(self._start_ms, prices=PriceList(zones=((0, zone),)), zone=zone)
+        self._ledger = Ledger(self._start_ms)
+        self._ledger.set_prices(PriceList(zones=((0, zone),)))
         self._replica = Replica(f"{directory}/data", self._start_ms)
         self._checks = Checks(self._replica, self._ledger, has_round_prices=rng.happens(0.7))
         self._trace = trace
@@ -97,7 +98,9 @@ class Workload:
             self._pick_later_time,
             has_round_prices=self._checks.has_round_prices,
         )
-        self._has_moved_months = False
+        # A zone that covers the past moves the months of bills, but not a period of budgets that has begun.
+        month_end_ms = period_bounds("month", self._start_ms, zone)[1]
+        self._has_moved_months = self._ledger.bounds("month", self._start_ms)[1] != month_end_ms
         self._days_max = 35 if rng.happens(0.15) else 4  # Reports take longer with each day.
         self._live: list[allocator_pb2.Allocation] = []
         self._quotas: dict[str, quotas_pb2.QuotaNode] = {}
