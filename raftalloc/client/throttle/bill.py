@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.rate_limits import BILL_FIELDS
-from raftalloc.client.throttle.usage import TokenUsage
+from raftalloc.client.throttle.pricing.billable import Counts
+from raftalloc.client.throttle.pricing.calls import PricedUsage, counts_of
+from raftalloc.client.throttle.usage import BilledElsewhere, TokenUsage
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -28,13 +30,15 @@ _UNSPLIT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("tokens")]
 _CACHE_READ_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_read_tokens")]
 _CACHE_WRITE_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_write_tokens")]
 _CACHE_WRITE_1H_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cache_write_1h_tokens")]
-_COSTED_INPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_input_tokens")]
-_COSTED_OUTPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_output_tokens")]
-_COSTED_CACHE_READ_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_read_tokens")]
-_COSTED_CACHE_WRITE_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_write_tokens")]
-_COSTED_CACHE_WRITE_1H_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("costed_cache_write_1h_tokens")]
+_PLAIN_SHIFTS: Final = [_SHIFTS[BILL_FIELDS.index(f"{kind}_tokens")] for kind in Counts._fields]
+_COSTED_SHIFTS: Final = [
+    _SHIFTS[BILL_FIELDS.index(f"costed_{kind}_tokens")] for kind in Counts._fields
+]
+PLAIN_MAX: Final = (1 << min(_COSTED_SHIFTS)) - 1
+"""Any larger bill carries a cost."""
 _NANOS_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("cost_nanos")]
-_SPLIT_TOKENS: Final = ~(LANE | LANE << _UNSPLIT_SHIFT)
+UNSPLIT: Final = LANE << _UNSPLIT_SHIFT
+_SPLIT_TOKENS: Final = ~(LANE | UNSPLIT)
 _COUNTS: Final = (1 << _NANOS_SHIFT) - 1
 _NANOS_PER_MICRO: Final = 1_000
 
@@ -58,22 +62,19 @@ def of_cost(cost: Cost) -> Bill:
     return requests | tokens << _UNSPLIT_SHIFT
 
 
-def of_usage(requests: int, usage: object, *, takes_cost: bool = False) -> Bill:
-    """Pack a call's usage. Its cost is left out unless the cluster takes it."""
-    if not isinstance(usage, TokenUsage):
-        raise InvalidRequest(
-            "usage", "is not a TokenUsage", "e.g. TokenUsage(input=900, output=40)"
-        )
-    if takes_cost and usage.cost_nanos is not None:
-        return (
-            requests
-            | usage.input << _COSTED_INPUT_SHIFT
-            | usage.output << _COSTED_OUTPUT_SHIFT
-            | usage.cache_read << _COSTED_CACHE_READ_SHIFT
-            | usage.cache_write << _COSTED_CACHE_WRITE_SHIFT
-            | usage.cache_write_1h << _COSTED_CACHE_WRITE_1H_SHIFT
-            | usage.cost_nanos << _NANOS_SHIFT
-        )
+def of_usage(requests: int, usage: object) -> Bill:
+    """Pack a call's usage. Its cost is left out unless it has been priced."""
+    if type(usage) is not TokenUsage:
+        if isinstance(usage, PricedUsage):
+            costed = _place(counts_of(usage).less(usage.own), _COSTED_SHIFTS)
+            nanos = (usage.cost_nanos or 0) << _NANOS_SHIFT
+            return requests | _place(usage.own, _PLAIN_SHIFTS) | costed | nanos
+        if isinstance(usage, BilledElsewhere):
+            return 0
+        if not isinstance(usage, TokenUsage):
+            raise InvalidRequest(
+                "usage", "is not a TokenUsage", "e.g. TokenUsage(input=900, output=40)"
+            )
     return (
         requests
         | usage.input << _INPUT_SHIFT
@@ -82,6 +83,20 @@ def of_usage(requests: int, usage: object, *, takes_cost: bool = False) -> Bill:
         | usage.cache_write << _CACHE_WRITE_SHIFT
         | usage.cache_write_1h << _CACHE_WRITE_1H_SHIFT
     )
+
+
+def _place(counts: Counts, shifts: list[int]) -> Bill:
+    return sum([count << shift for count, shift in zip(counts, shifts, strict=True) if count])
+
+
+def split_tokens(bill: Bill) -> Counts:
+    """Return the tokens whose kind is known, whether or not they carry a cost."""
+    pairs = zip(_PLAIN_SHIFTS, _COSTED_SHIFTS, strict=True)
+    return Counts(*((bill >> plain & LANE) + (bill >> costed & LANE) for plain, costed in pairs))
+
+
+def without_cost(bill: Bill) -> Bill:
+    return bill & (LANE | UNSPLIT) | _place(split_tokens(bill), _PLAIN_SHIFTS)
 
 
 def of_counts(
@@ -113,7 +128,13 @@ def count_tokens(bill: Bill) -> int:
 
 
 def has_cost(bill: Bill) -> bool:
-    return bool(bill >> _COSTED_INPUT_SHIFT)
+    return bill > PLAIN_MAX
+
+
+def weigh(bill: Bill, weights: throttle_pb2.Bill) -> int:
+    """Return what a bill spends of the budget that has these weights."""
+    counts = zip(BILL_FIELDS, unpack(bill), strict=True)
+    return sum(count * getattr(weights, name) for name, count in counts)
 
 
 def count_margin(bill: Bill) -> int:

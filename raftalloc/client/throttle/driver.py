@@ -17,6 +17,7 @@ from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.known_lists import KnownLists
+from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.client.throttle.state import (
     TOKEN_REQUEST_DEADLINE_S,
     TOKEN_REQUEST_TIMEOUT_S,
@@ -233,6 +234,8 @@ class Driver:
             self.known_lists.update(response.billing.pricing, asked_at)
             with self.update() as state:
                 state.on_response(response, clock())
+            if state.meter.takes_cost and not loader.is_done:  # Running calls need the prices too.
+                loader.start()
 
     async def _send(self, request: throttle_pb2.DrawRequest) -> throttle_pb2.DrawResponse:
         timeout = TOKEN_REQUEST_TIMEOUT_S if self._is_closed else TOKEN_REQUEST_DEADLINE_S

@@ -13,14 +13,17 @@ from raftalloc.api.v1.throttle_pb2 import CallPricing
 from raftalloc.client.model.names import check_name
 from raftalloc.client.rpc import wait_log
 from raftalloc.client.throttle import long_waits
-from raftalloc.client.throttle.bill import Bill, excess, of_cost, of_usage
+from raftalloc.client.throttle.bill import Bill, excess, of_cost
 from raftalloc.client.throttle.cost import Cost, check_cost
 from raftalloc.client.throttle.driver import Driver, clock
+from raftalloc.client.throttle.other_model import OtherModel
 from raftalloc.client.throttle.permit import Permit, bind_to_loop
+from raftalloc.client.throttle.pricing.loader import loader
+from raftalloc.client.throttle.refusals import UNPRICED_MODEL
 from raftalloc.client.throttle.usage import TokenUsage, UsageRange
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.quantities import DURATION_MS_MAX
-from raftalloc.errors import InvalidRequest, RateLimited
+from raftalloc.errors import InvalidRequest, RateLimited, Rejected
 from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
@@ -28,8 +31,8 @@ if TYPE_CHECKING:
     from raftalloc.client.throttle.meter import Meter
 
 _TIMEOUT_S_MAX: Final = DURATION_MS_MAX // 1000
-_Bills = tuple[Bill, Bill, Bill]
-"""The `bill`, `least` and `slack` of a `Waiter`."""
+_Bills = tuple[Bill, Bill, Bill, bool]
+"""The `bill`, `least`, `slack` and `is_unpriced` of a `Waiter`."""
 
 
 @functools.lru_cache(1_024)
@@ -186,6 +189,8 @@ class RateLimiter(_Limiter):
         if not driver.state.meter.knows_pricing:
             for delay in driver.await_pricing(None if timeout is None else _seconds(timeout)):
                 await asyncio.sleep(delay)
+        if driver.state.meter.takes_cost:
+            await loader.wait()
         return driver.pricing
 
     async def _acquire(
@@ -197,18 +202,31 @@ class RateLimiter(_Limiter):
         usage: TokenUsage | UsageRange | None,
     ) -> Permit:
         driver = self._driver_for(model)
-        if usage is None:
+        if takes_cost := driver.state.meter.takes_cost:
+            await loader.wait()
+        if usage is None and not takes_cost:
             bill = least = of_cost(cost)
             slack = 0
         else:
-            bill, least, slack = _to_bills(driver.state.meter, cost[0], usage)
+            bill, least, slack = _to_bills(driver.state.meter, cost, usage)
         with driver.lock:
             source = driver.state.admit(cost, now := clock(), prepaid, bill)
             if slack and source is not None:
                 driver.state.meter.slack += slack
-        if source is None:
-            return await self._wait(driver, cost, timeout, prepaid, (bill, least, slack))
-        return Permit(driver, source, cost, now, bill, slack)
+        if source is not None:
+            return Permit(driver, source, cost, now, bill, slack)
+        is_unpriced = bool(model) and not takes_cost
+        try:
+            return await self._wait(
+                driver, cost, timeout, prepaid, (bill, least, slack, is_unpriced)
+            )
+        except Rejected as error:
+            if not (is_unpriced and error.code == UNPRICED_MODEL):
+                raise
+            await self.pricing(model)
+            if not driver.state.meter.takes_cost:
+                raise
+        return await self._acquire(cost, _time_left(timeout, now), model, prepaid, usage)
 
     async def _wait(
         self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bills: _Bills
@@ -289,6 +307,8 @@ class SyncRateLimiter(_Limiter):
         if not driver.state.meter.knows_pricing and _running_loop() is not driver.loop:
             for delay in driver.await_pricing(None if timeout is None else _seconds(timeout)):
                 time.sleep(delay)
+        if driver.state.meter.takes_cost:
+            loader.block()
         return driver.pricing
 
     def _acquire(
@@ -300,18 +320,29 @@ class SyncRateLimiter(_Limiter):
         usage: TokenUsage | UsageRange | None,
     ) -> Permit:
         driver = self._driver_for(model)
-        if usage is None:
+        if takes_cost := driver.state.meter.takes_cost:
+            loader.block()
+        if usage is None and not takes_cost:
             bill = least = of_cost(cost)
             slack = 0
         else:
-            bill, least, slack = _to_bills(driver.state.meter, cost[0], usage)
+            bill, least, slack = _to_bills(driver.state.meter, cost, usage)
         with driver.lock:
             source = driver.state.admit(cost, now := clock(), prepaid, bill)
             if slack and source is not None:
                 driver.state.meter.slack += slack
-        if source is None:
-            return self._wait(driver, cost, timeout, prepaid, (bill, least, slack))
-        return Permit(driver, source, cost, now, bill, slack)
+        if source is not None:
+            return Permit(driver, source, cost, now, bill, slack)
+        is_unpriced = bool(model) and not takes_cost
+        try:
+            return self._wait(driver, cost, timeout, prepaid, (bill, least, slack, is_unpriced))
+        except Rejected as error:
+            if not (is_unpriced and error.code == UNPRICED_MODEL):
+                raise
+            self.pricing(model)
+            if not driver.state.meter.takes_cost:
+                raise
+        return self._acquire(cost, _time_left(timeout, now), model, prepaid, usage)
 
     def _wait(
         self, driver: Driver, cost: Cost, timeout: float | None, prepaid: bool, bills: _Bills
@@ -390,20 +421,34 @@ def await_reply(limiter: RateLimiter | SyncRateLimiter, model: str) -> Iterator[
         yield from driver.await_pricing(0)
 
 
-def _to_bills(meter: Meter, requests: int, usage: TokenUsage | UsageRange) -> _Bills:
-    takes_cost = meter.takes_cost
-    if not isinstance(usage, UsageRange):
-        bill = of_usage(requests, usage, takes_cost=takes_cost)
+def other_model(limiter: RateLimiter | SyncRateLimiter, model: str) -> OtherModel:
+    """Prepare to bill one call to a model for which it has no permit."""
+    return OtherModel(limiter._driver_for(model))
+
+
+def _to_bills(
+    meter: Meter, cost: Cost, usage: TokenUsage | UsageRange | None
+) -> tuple[Bill, Bill, Bill]:
+    requests = cost[0]
+    if usage is None:
+        bill, _ = meter.add_cost(of_cost(cost), is_estimated=True)
         return bill, bill, 0
-    least = of_usage(requests, usage.least, takes_cost=takes_cost)
+    if not isinstance(usage, UsageRange):
+        bill, _ = meter.bill_usage(requests, usage)
+        return bill, bill, 0
+    least, _ = meter.bill_usage(requests, usage.least)
     if meter.pricing is None:  # This cluster would refuse and charge a cautious estimate in full.
         return least, least, 0
     bill = least
     if usage.held is not usage.least:
-        bill = of_usage(requests, usage.held, takes_cost=takes_cost)
-    slack = excess(bill, of_usage(requests, usage.start, takes_cost=takes_cost))
+        bill, _ = meter.bill_usage(requests, usage.held)
+    slack = excess(bill, meter.bill_usage(requests, usage.start)[0])
     meter.start = bill - slack
     return bill, least, slack
+
+
+def _time_left(timeout: float | None, since: float) -> float | None:
+    return None if timeout is None else max(0, timeout - (clock() - since))
 
 
 def _seconds(timeout: Duration) -> float:

@@ -4,7 +4,9 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1.throttle_pb2 import CallPricing, DrawResponse, MeterReading
 from raftalloc.client.throttle import bill as bills
-from raftalloc.client.throttle.bill import LANE, SIGNS, Bill
+from raftalloc.client.throttle.bill import LANE, SIGNS, UNSPLIT, Bill
+from raftalloc.client.throttle.pricing.calls import list_provider, price_usage
+from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.values.rates import COUNT_MAX
 
 if TYPE_CHECKING:
@@ -30,7 +32,8 @@ class Meter:
         committed: The usage that settled calls may still add to their estimates.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, model: str) -> None:
+        self._model = model
         self.admitted = self.ceiling = self.guard = self.need = 0
         self.is_recorded = False
         self.pricing: CallPricing | None = None
@@ -54,6 +57,18 @@ class Meter:
     def has_news(self) -> bool:
         """Whether there is usage that the cluster has not confirmed."""
         return self.is_recorded and self._totals() != self._confirmed
+
+    def bill_usage(self, requests: int, usage: TokenUsage) -> tuple[Bill, bool]:
+        """Return the bill for a usage, and whether it is an estimate. Raises `InvalidRequest`."""
+        if self.takes_cost and isinstance(usage, TokenUsage):
+            usage = price_usage(usage, requests, self._model, self.pricing)
+        return bills.of_usage(requests, usage), usage.estimated
+
+    def add_cost(self, bill: Bill, *, is_estimated: bool) -> tuple[Bill, bool]:
+        """Do the same for a bill of plain counts. Tokens of unknown kind have no list price."""
+        usage = TokenUsage(*bills.split_tokens(bill), estimated=is_estimated)
+        priced, is_estimated = self.bill_usage(bill & LANE, usage)
+        return priced | bill & UNSPLIT, is_estimated
 
     def allows(self, estimate: Bill) -> bool:
         return not (self.ceiling - self.admitted - estimate) & self.guard
@@ -133,7 +148,7 @@ class Meter:
         self.guard = SIGNS if grant.budgeted else 0
         self.pricing = grant.pricing if grant.HasField("pricing") else None
         self.knows_pricing = True
-        self.takes_cost = bool(grant.pricing.list_provider)
+        self.takes_cost = bool(list_provider(grant.pricing))
         if grant.HasField("granted"):
             self._margin = grant.margin
             if self._overrun <= grant.margin:

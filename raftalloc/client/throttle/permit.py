@@ -5,7 +5,15 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from raftalloc.client.model.rate_limits import DIMENSIONS, check_count
-from raftalloc.client.throttle.bill import LANE, Bill, has_cost, of_cost, of_counts, of_usage
+from raftalloc.client.throttle.bill import (
+    LANE,
+    PLAIN_MAX,
+    Bill,
+    has_cost,
+    of_cost,
+    of_counts,
+    without_cost,
+)
 from raftalloc.client.throttle.bill import excess as bill_excess
 from raftalloc.client.throttle.cost import Cost, check_cost, excess, maximum
 from raftalloc.client.throttle.driver import Driver, clock
@@ -137,15 +145,23 @@ class Permit:
             estimate[2] if inputs is None else inputs,
             estimate[3] if outputs is None else outputs,
         )
+        meter = self._driver.state.meter
         if usage is not None:
-            takes_cost = self._driver.state.meter.takes_cost
-            return actual, of_usage(estimate[0], usage, takes_cost=takes_cost), usage.estimated
+            bill, is_estimated = meter.bill_usage(estimate[0], usage)
+            return actual, bill, is_estimated
+        held = self._bill or estimate[0]
+        if held > PLAIN_MAX:
+            if tokens is inputs is outputs is None:
+                return actual, held, True
+            held = without_cost(held)
         bill, is_estimated = of_counts(
-            self._bill or estimate[0],
+            held,
             None if tokens is None else actual[1],
             None if inputs is None else actual[2],
             None if outputs is None else actual[3],
         )
+        if meter.takes_cost:
+            bill, is_estimated = meter.add_cost(bill, is_estimated=is_estimated)
         return actual, bill, is_estimated
 
     def report_progress(self, usage: TokenUsage) -> None:
@@ -157,13 +173,13 @@ class Permit:
             InvalidRequest: `usage` is not a `TokenUsage`.
         """
         meter = self._driver.state.meter
-        requests = self._estimate[0]
-        incurred = of_usage(requests, usage, takes_cost=meter.takes_cost)
+        incurred, _ = meter.bill_usage(self._estimate[0], usage)
         with self._driver.lock:
             if self._source is None or self._bill is None or meter.pricing is None:
                 return
             # The estimate and the usage are in different lanes if prices were imported meanwhile.
-            if has_cost(incurred) == has_cost(self._bill):
+            # Beside own prices, either may lack a cost because of its kinds of token.
+            if has_cost(incurred) == has_cost(self._bill) or meter.pricing.rest_provider:
                 slack = bill_excess(self._bill, incurred)
                 meter.slack += slack - self._slack
                 meter.start = meter.start or self._bill
@@ -273,7 +289,7 @@ def commit_rest(permit: Permit, hold: TokenUsage, billed: TokenUsage) -> None:
     Call this just before `settle` or `amend`, which report it.
     """
     meter = permit._driver.state.meter
-    held, paid = (of_usage(0, each, takes_cost=meter.takes_cost) for each in (hold, billed))
+    held, paid = (meter.bill_usage(0, each)[0] for each in (hold, billed))
     rest = bill_excess(held, paid)
     with permit._driver.lock:
         meter.committed += rest - permit._committed

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 COST_EXCEEDS_BURST: Final = "COST_EXCEEDS_BURST"
 MODEL_NOT_ALLOWED: Final = "MODEL_NOT_ALLOWED"
-BUDGET_REFUSALS: Final = ("BUDGET_EXCEEDED", "UNPRICED_MODEL")
+UNPRICED_MODEL: Final = "UNPRICED_MODEL"
+BUDGET_REFUSALS: Final = ("BUDGET_EXCEEDED", UNPRICED_MODEL)
 RECHECK_S: Final = 1.0
 """The longest time for which a refusal is trusted, since refunds and new limits can end it."""
 
@@ -80,6 +81,11 @@ class TokenRefusal:
         error = rate_limited(message, delay)
         error.field = self.throttled.dimension
         return error
+
+
+def needs_list_price() -> Rejected:
+    """Send a waiter back to its limiter, which prices the estimate and asks again."""
+    return Rejected(UNPRICED_MODEL, "the call's estimate has no list price", remedy="try again")
 
 
 def rate_limited(message: str, retry_after: float = 0.0) -> RateLimited:

@@ -37,8 +37,10 @@ from raftalloc.client.throttle.refusals import (
     COST_EXCEEDS_BURST,
     MODEL_NOT_ALLOWED,
     RECHECK_S,
+    UNPRICED_MODEL,
     TokenRefusal,
     cost_exceeds_burst,
+    needs_list_price,
     rate_limited,
 )
 from raftalloc.client.throttle.waiters import Source, Waiter, WaitQueue
@@ -110,7 +112,7 @@ class LimiterState:
         self._outage_timeout = outage_timeout
         self._credit = credit
         self._hold = Hold()
-        self.meter = Meter()
+        self.meter = Meter(caller.model)
         self._source = Source(self._hold.epoch)
         self._queue = WaitQueue()
         self._demand = DemandEstimator()
@@ -173,6 +175,9 @@ class LimiterState:
         """Add a call that `admit` turned down. It may be resolved at once."""
         if self._stopped is not None:
             self._queue.resolve(waiter, self._stopped)
+            return
+        if waiter.is_unpriced and self.meter.takes_cost:
+            self._queue.resolve(waiter, needs_list_price())
             return
         if waiter.is_prepaid:
             waiter.cost = costs.cap_tokens(waiter.cost, self._max_cost or LARGEST)
@@ -294,6 +299,11 @@ class LimiterState:
         if self._outstanding is None:
             self._report_at = now
 
+    def refresh_pricing(self, now: float) -> None:
+        """Ask for the pricing if the limiter has been idle."""
+        if now - self._sent_at > RENEW_INTERVAL_S:
+            self.ask_pricing(now)
+
     def is_cut_off(self, asked_at: float, deadline: float, now: float) -> bool:
         """Check whether a caller should stop waiting for the cluster."""
         outage = self._outage
@@ -387,7 +397,12 @@ class LimiterState:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         if self._hold.confirm(had_expired=response.fresh):
             self._report_soon()
+        took_cost = self.meter.takes_cost
         self.meter.on_response(response)
+        if self.meter.takes_cost and not took_cost:
+            for waiter in self._queue:
+                if waiter.is_unpriced:
+                    self._queue.resolve(waiter, needs_list_price())
         if response.billing.wants_confirmation:  # Any token request confirms, so wait for one.
             self._deferred_at = min(self._deferred_at, now + RENEW_INTERVAL_S)
         self.answers += 1
@@ -499,7 +514,7 @@ class LimiterState:
                 self._max_cost = None  # Find all oversized calls with one token request.
             return
         if isinstance(error, Rejected) and error.code in BUDGET_REFUSALS:
-            self.meter.on_refused(is_unpriced=error.code == "UNPRICED_MODEL")
+            self.meter.on_refused(is_unpriced=error.code == UNPRICED_MODEL)
             self._halt(math.inf)
             for waiter in self._queue:  # A smaller call may still fit.
                 if bills.fits(self.meter.need, waiter.least):

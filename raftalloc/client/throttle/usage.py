@@ -20,7 +20,7 @@ class TokenUsage:
         cache_write_1h: Input tokens written to it for an hour, where that has its own price.
         estimated: Whether the counts are a guess, because the provider reported none.
         cost_nanos: The call's cost in billionths of a US dollar, if it is known. It replaces the
-            model's flat prices if those are imported.
+            model's list prices if those are imported, but not a price that was set for the model.
         unmetered: Whether the call has a cost that its response does not report, as a batch job
             does. Reports then list its cost as unknown, unless a request price covers it.
 
@@ -49,6 +49,11 @@ class TokenUsage:
             raise InvalidRequest("usage.estimated", "is not a boolean", "pass True or False")
         if not isinstance(self.unmetered, bool):
             raise InvalidRequest("usage.unmetered", "is not a boolean", "pass True or False")
+
+
+@dataclass(frozen=True, slots=True)
+class BilledElsewhere(TokenUsage):
+    """The usage of a call whose request and tokens are billed under another model."""
 
 
 class UsageRange(NamedTuple):

@@ -39,6 +39,7 @@ class Waiter:
         bill: The estimate that budgets hold. Defaults to the cost before any cap.
         least: The part of `bill` that the budgets must be able to pay. Defaults to all.
         slack: The part of `bill` that is not charged if the limiter is lost.
+        is_unpriced: Whether `bill` was made without list prices, which the cluster may yet ask for.
     """
 
     cost: Cost
@@ -50,6 +51,7 @@ class Waiter:
     bill: Bill = 0
     least: Bill = 0
     slack: Bill = 0
+    is_unpriced: bool = False
 
     def __post_init__(self) -> None:
         self.bill = self.bill or of_cost(self.cost)

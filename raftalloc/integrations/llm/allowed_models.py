@@ -43,12 +43,23 @@ def find_models(
     if endpoints.creates_batch(path) or not (first or body.get("models")):
         return (UNKNOWN,)
     models = [first] if first else []
-    for field in _FALLBACK_FIELDS:
-        if fallbacks := body.get(field):
-            models += _name_fallbacks(fallbacks)
+    models += _list_fallbacks(body)
     if tools:
         models += tools.models
     return tuple(models) if len(models) <= NAMES_MAX else (UNKNOWN,)
+
+
+def find_fallbacks(body: JsonObject, model: str) -> tuple[str, ...]:
+    """Return the models that a request names to answer in place of `model`."""
+    if not (named := _list_fallbacks(body)):
+        return ()
+    names = dict.fromkeys(map(endpoints.printable_name, named[:NAMES_MAX]))
+    return tuple(each for each in names if each not in (UNKNOWN, model))
+
+
+def _list_fallbacks(body: JsonObject) -> list[str]:
+    fields = filter(None, map(body.get, _FALLBACK_FIELDS))
+    return [name for fallbacks in fields for name in _name_fallbacks(fallbacks)]
 
 
 def _name_fallbacks(fallbacks: object) -> list[str]:

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
 from raftalloc.client.throttle.permit import biller_of, commit_rest
-from raftalloc.client.throttle.usage import UsageRange
-from raftalloc.integrations.llm.billable import NANOS_PER_DOLLAR, Counts, Details
+from raftalloc.client.throttle.pricing.billable import NANOS_PER_DOLLAR, Counts, Details, Endpoint
+from raftalloc.client.throttle.pricing.calls import price_call
+from raftalloc.client.throttle.usage import BilledElsewhere, UsageRange
 from raftalloc.integrations.llm.counting import Charge, Counting
 from raftalloc.integrations.llm.dialects import tier_in_headers, usage_in_headers
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
+from raftalloc.integrations.llm.fallbacks import cover, find_answering, has_price
 from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remaining
-from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.prompt_cache import LONG_TTL_S
 from raftalloc.integrations.llm.reader import ResponseReader
 from raftalloc.integrations.llm.usage import find_tier
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
     from raftalloc import Permit
     from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.client.throttle.other_model import OtherModel
     from raftalloc.integrations.llm.forecast import Caller, Forecast, Unknowns
     from raftalloc.integrations.llm.hosted_tools import HostedTools
     from raftalloc.integrations.llm.prompt_cache import Prediction
@@ -80,6 +82,7 @@ class Plan(NamedTuple):
         is_background: Whether it goes on generating if the connection closes.
         models: Every model that it can run, for `allowed_models`.
         listed_as: Replaces `model` under a list: the model in its path, or "" for another API's call.
+        fallbacks: The models that it names to answer in place of `model`.
     """
 
     model: str
@@ -97,6 +100,8 @@ class Plan(NamedTuple):
     is_background: bool
     models: tuple[str, ...] = ()
     listed_as: str | None = None
+    fallbacks: tuple[str, ...] = ()
+    endpoint: Endpoint = Endpoint.OTHER
 
 
 class Quote(NamedTuple):
@@ -110,15 +115,29 @@ class Quote(NamedTuple):
     served_model: str
     forecast: Forecast
     pricing: Callable[[], CallPricing | None]
+    fallbacks: tuple[OtherModel, ...] = ()
 
     def price(self, counts: Counts, unseen: int | None = None) -> TokenUsage:
         """Price an estimate. For `unseen`, see `Details.unseen_tokens`."""
         if not any(counts):
             return TokenUsage()
-        details = Details(tier=self.plan.tier, unseen_tokens=unseen)
-        return bill(counts, details, self.plan.model, self.pricing(), is_exact=False)
+        details = Details(tier=self.plan.tier, unseen_tokens=unseen, endpoint=self.plan.endpoint)
+        return price_call(counts, details, self.plan.model, self.pricing(), is_exact=False)
 
     def price_cautious(self) -> TokenUsage:
+        """Price the hold, for the dearest model that may answer."""
+        held = self._price_hold()
+        if not self.fallbacks:
+            return held
+        quotes = (
+            self._replace(plan=self.plan._replace(model=each.model), pricing=each.pricing)
+            for each in self.fallbacks
+        )
+        return cover(
+            held, self.pricing(), ((each._price_hold(), each.pricing()) for each in quotes)
+        )
+
+    def _price_hold(self) -> TokenUsage:
         plan = self.plan
         prompt, output = self.forecast.cautious
         counts = Counts(prompt, output)
@@ -252,6 +271,7 @@ class Call(Exchange):
         self._is_final = False
         self._has_stopped = False
         self._is_committed = False
+        self._fallback: OtherModel | None = None
         # Reentrant, because the garbage collector can close the response on the sweeper's thread.
         self._lock = threading.RLock()
         if plan.is_stream:
@@ -376,14 +396,7 @@ class Call(Exchange):
             is_immediate = now - self._started_at < DELIVERY_SECONDS
             if is_immediate and isinstance(error, self._errors.disconnects):
                 expected = Tokens(typical.input, expected.output)
-        usage = counted = reader.usage(
-            expected,
-            plan.model,
-            self.quote.pricing(),
-            tier=plan.tier,
-            tools=plan.tools,
-            hidden_output=hidden,
-        )
+        usage = counted = self._price(reader, expected, hidden)
         if usage.estimated:
             # A guess must not drain a shared bucket of tokens that the provider does not count.
             reserved = counting.on_admission(estimate, plan.cache.cached_share)
@@ -395,7 +408,33 @@ class Call(Exchange):
             # A running background call keeps its hold in the budgets.
             commit_rest(self._permit, self.quote.price_cautious(), usage)
             self._is_committed = True
+        if self._fallback:
+            self._fallback.charge(usage)
+            usage = BilledElsewhere(estimated=usage.estimated)
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
+
+    def _price(self, reader: ResponseReader, expected: Tokens, hidden: int) -> TokenUsage:
+        """Price the call as the model that answered, and note if that is a fallback."""
+        plan = self.plan
+        details = reader.reported.details
+        details.endpoint = plan.endpoint
+
+        def price(model: str, pricing: CallPricing | None) -> TokenUsage:
+            return reader.usage(
+                expected, model, pricing, tier=plan.tier, tools=plan.tools, hidden_output=hidden
+            )
+
+        pricing = self.quote.pricing()
+        fallback = self._fallback
+        if self.quote.fallbacks and not fallback:
+            fallback = find_answering(details.model, plan.model, self.quote.fallbacks)
+        if not fallback:
+            return price(plan.model, pricing)
+        usage = price(fallback.model, fallback.pricing())
+        if self._fallback or has_price(usage, fallback.pricing(), pricing):
+            self._fallback = fallback
+            return usage
+        return dataclasses.replace(price(plan.model, pricing), estimated=True)
 
     def _is_unmetered(self) -> bool:
         """Whether to mark a call without usage. A failure is free where a request price is the whole cost."""

@@ -4,6 +4,8 @@ import functools
 import re
 from typing import Final
 
+from raftalloc.client.throttle.pricing.billable import Endpoint
+from raftalloc.core.model.quantities import NAME_BYTES_MAX
 from raftalloc.integrations.llm.payload import JsonObject, as_text
 
 MODEL_LENGTH_MAX: Final = 128
@@ -42,6 +44,8 @@ _TOKEN_COUNTING: Final = _Endpoints(
     google="countTokens",
     bedrock="count-tokens",
 )
+# Other APIs have this path too, so only the body shows that an unknown host runs a model there.
+_DECISIONS: Final = re.compile(rf"{_BASE}/decisions")
 _MODEL_LIST: Final = re.compile(rf"{_BASE}/models(/[\w.:@/-]+)?")
 _UPLOADS: Final = ("/audio/transcriptions", "/audio/translations", "/images/edits")
 _STORED_RESPONSE: Final = re.compile(
@@ -78,7 +82,6 @@ _TAKES_MODEL: Final = re.compile(
 # These look like generations, but are free.
 _FREE: Final = re.compile(r"/(moderations|threads/[^/]+/messages)$")
 _PROMPT_FIELDS: Final = ("messages", "input", "prompt", "contents")
-_UNPRINTABLE: Final = re.compile(r"[^!-~]")
 # Vertex AI, Bedrock, whose model may be an ARN with a slash, and Azure.
 _MODEL_IN_PATH: Final = re.compile(
     r"/models/([^/]+):\w+$|/model/(.+)/(?:invoke|converse)[\w-]*$|/deployments/([^/]+)/"
@@ -88,7 +91,7 @@ _MODEL_IN_PATH: Final = re.compile(
 def is_standard_model_call(method: str, path: str) -> bool:
     """Check for a generation or an embedding at a provider's usual path, which names no stored data."""
     is_known = _GENERATION.standard.fullmatch(path) or _EMBEDDING.standard.fullmatch(path)
-    return method == "POST" and bool(is_known)
+    return method == "POST" and bool(is_known or _DECISIONS.fullmatch(path))
 
 
 def is_standard_free_call(method: str, path: str) -> bool:
@@ -165,13 +168,21 @@ def looks_like_generation(path: str, body: JsonObject) -> bool:
         return True
     if model_in_path(path):
         return "/deployments/" not in path or "/openai/" in path
-    is_standard = is_standard_model_call("POST", path) and not path.endswith("/messages")
+    is_standard = is_standard_model_call("POST", path) and not path.endswith(
+        ("/messages", "/decisions")
+    )
     return is_standard or bool(_OTHER_GENERATION.fullmatch(path))
 
 
 @functools.lru_cache(256)
 def embeds(path: str) -> bool:
     return bool(_EMBEDDING.anywhere.search(path)) or path.endswith("/embed")  # Cohere
+
+
+def find_endpoint(path: str) -> Endpoint:
+    if "/images/" in path:
+        return Endpoint.IMAGES
+    return Endpoint.DECISIONS if path.endswith("/decisions") else Endpoint.OTHER
 
 
 def hides_cost(path: str, body: JsonObject) -> bool:
@@ -197,6 +208,13 @@ def model_in_path(path: str) -> str:
 
 
 def model_name(path: str, body: JsonObject) -> str:
-    """Return the requested model in printable ASCII, or an empty string."""
-    name = as_text(body.get("model")) or model_in_path(path)
-    return _UNPRINTABLE.sub("_", name[:MODEL_LENGTH_MAX])
+    """Return the requested model, or an empty string."""
+    return printable_name(as_text(body.get("model")) or model_in_path(path))
+
+
+def printable_name(name: str) -> str:
+    """Make a model's name safe for logs, and short enough for the cluster."""
+    name = name[:MODEL_LENGTH_MAX]
+    if not name.isprintable():
+        name = "".join(each if each.isprintable() else "_" for each in name)
+    return name if name.isascii() else name.encode()[:NAME_BYTES_MAX].decode(errors="ignore")

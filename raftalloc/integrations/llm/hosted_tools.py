@@ -3,7 +3,7 @@
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.integrations.llm.billable import IMAGES, STORAGE_SEARCHES, WEB_SEARCHES
+from raftalloc.client.throttle.pricing.billable import IMAGES, STORAGE_SEARCHES, WEB_SEARCHES
 from raftalloc.integrations.llm.endpoints import MODEL_LENGTH_MAX
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
 

@@ -10,20 +10,26 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc import CallOutcome, TokenUsage
-from raftalloc.client.throttle.limiter import known_lists, quota_key
+from raftalloc.client.throttle.limiter import known_lists, other_model, quota_key
 from raftalloc.client.throttle.permit import bind_to_loop
+from raftalloc.client.throttle.pricing.billable import Counts
+from raftalloc.client.throttle.pricing.calls import charges_fee
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.llm.admission import Admission
-from raftalloc.integrations.llm.allowed_models import check_models, find_models, find_rejection
-from raftalloc.integrations.llm.billable import Counts
+from raftalloc.integrations.llm.allowed_models import (
+    check_models,
+    find_fallbacks,
+    find_models,
+    find_rejection,
+)
 from raftalloc.integrations.llm.call import Call, NetworkErrors, Plan, Quote, Retrieval, Sweeper
 from raftalloc.integrations.llm.counting import Charge, choose_counting
 from raftalloc.integrations.llm.estimate import Tokens, declared_limit, estimate_tokens
+from raftalloc.integrations.llm.fallbacks import find_unaffordable
 from raftalloc.integrations.llm.forecast import Caller, Forecast, Forecaster, Unknowns
 from raftalloc.integrations.llm.hosted_tools import find_hosted_tools
 from raftalloc.integrations.llm.payload import JsonObject, as_text, parse_object, request_parts
-from raftalloc.integrations.llm.pricing import find_unpriced_tool, load_list_prices
 from raftalloc.integrations.llm.prompt_cache import Prediction, PromptCache, cache_lifetime
 from raftalloc.integrations.llm.providers import (
     OPENAI_COMPATIBLE,
@@ -32,7 +38,7 @@ from raftalloc.integrations.llm.providers import (
     is_llm_api,
 )
 from raftalloc.integrations.llm.recent import Recent
-from raftalloc.integrations.llm.refusals import unmetered_call, unpriced_tool
+from raftalloc.integrations.llm.refusals import unaffordable_fallback, unmetered_call, unpriced_tool
 from raftalloc.integrations.llm.stream_usage import UsageSupport
 from raftalloc.integrations.llm.unseen import find_unseen_input
 from raftalloc.integrations.llm.usage import find_tier
@@ -42,6 +48,7 @@ if TYPE_CHECKING:
     from raftalloc import Permit, RateLimiter, SyncRateLimiter
     from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.client.throttle.known_lists import KnownLists
+    from raftalloc.client.throttle.other_model import OtherModel
     from raftalloc.integrations.llm.reader import ResponseReader
 
 Estimator = Callable[[str, JsonObject], Tokens]
@@ -111,7 +118,6 @@ class Meter:
         self._unfinished = history.unfinished
         self._sweeper = Sweeper(may_abandon=sweeps)
         self._forecaster = history.forecaster
-        self._has_prices = False
         self.usage_support = history.usage_support
         self.warn_once = history.warn_once
 
@@ -201,12 +207,19 @@ class Meter:
             is_background,
             models,
             None if listed_as == model else listed_as,
+            find_fallbacks(body, model) if models else (),
+            endpoints.find_endpoint(path),
         )
 
     async def admit(
-        self, plan: Plan, limiter: RateLimiter, timeout: float | None, principal: str
+        self,
+        plan: Plan,
+        limiter: RateLimiter,
+        timeout: float | None,
+        principal: str,
+        limiter_for: Callable[[str], RateLimiter],
     ) -> Call:
-        """Wait for a permit. Raises `RaftallocError`."""
+        """Wait for a permit. `limiter_for` gives a fallback model's limiter. Raises `RaftallocError`."""
         admission = Admission(limiter.name, timeout)
         known = known_lists(limiter, plan.model)
         while True:
@@ -218,11 +231,11 @@ class Meter:
                 if known.lists and plan.listed_as is not None:
                     plan = plan._replace(model=plan.listed_as, listed_as=None)
                     continue
-            if not self._has_prices and (priced := pricing()) and priced.list_provider:
-                await asyncio.to_thread(load_list_prices)
-                self._has_prices = True
+            fallbacks = tuple(other_model(limiter_for(each), each) for each in plan.fallbacks)
+            for each in plan.fallbacks if pricing() else ():
+                await limiter_for(each).pricing(each)
             caller = Caller(principal, quota_key(limiter, plan.model))
-            quote = self.quote(plan, pricing, caller, limiter.name)
+            quote = self.quote(plan, pricing, caller, limiter.name, fallbacks)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = await limiter.acquire(**arguments)
@@ -236,7 +249,12 @@ class Meter:
                 return self._start(quote, permit, limiter.name, known)
 
     def admit_blocking(
-        self, plan: Plan, limiter: SyncRateLimiter, timeout: float | None, principal: str
+        self,
+        plan: Plan,
+        limiter: SyncRateLimiter,
+        timeout: float | None,
+        principal: str,
+        limiter_for: Callable[[str], SyncRateLimiter],
     ) -> Call:
         """See `admit`."""
         admission = Admission(limiter.name, timeout)
@@ -250,8 +268,11 @@ class Meter:
                 if known.lists and plan.listed_as is not None:
                     plan = plan._replace(model=plan.listed_as, listed_as=None)
                     continue
+            fallbacks = tuple(other_model(limiter_for(each), each) for each in plan.fallbacks)
+            for each in plan.fallbacks if pricing() else ():
+                limiter_for(each).pricing(each)
             caller = Caller(principal, quota_key(limiter, plan.model))
-            quote = self.quote(plan, pricing, caller, limiter.name)
+            quote = self.quote(plan, pricing, caller, limiter.name, fallbacks)
             arguments = admission.acquire_arguments(quote)
             try:
                 permit = limiter.acquire(**arguments)
@@ -269,12 +290,13 @@ class Meter:
         pricing: Callable[[], CallPricing | None],
         caller: Caller = _ANY_CALLER,
         limit: str = "",
+        fallbacks: tuple[OtherModel, ...] = (),
     ) -> Quote:
         served_model = f"{limit}\n{plan.model}"
         forecast = Forecast(plan.estimate, plan.estimate)
         if any(plan.estimate) and self._estimate is estimate_tokens:
             forecast = self._forecaster.forecast(caller, served_model, plan.estimate, plan.unknowns)
-        return Quote(plan, caller, served_model, forecast, pricing)
+        return Quote(plan, caller, served_model, forecast, pricing, fallbacks)
 
     def _start(self, quote: Quote, permit: Permit, limit: str, known: KnownLists) -> Call:
         pricing = quote.pricing()  # The permit's token request has just brought it up to date.
@@ -283,7 +305,11 @@ class Meter:
             permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
             raise rejection
         if pricing and pricing.cost_budgeted:
-            tool = find_unpriced_tool(plan.tools, pricing) if plan.tools else ""
+            if quote.fallbacks and (model := find_unaffordable(pricing, quote.fallbacks)):
+                permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
+                raise unaffordable_fallback(model)
+            fees = plan.tools.fees if plan.tools else ()
+            tool = next((name for name, unit in fees if not charges_fee(pricing, unit)), "")
             if (tool or plan.hides_cost) and not pricing.requests_priced:
                 permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
                 raise unpriced_tool(limit, tool) if tool else unmetered_call(limit, plan.model)

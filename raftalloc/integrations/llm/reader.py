@@ -4,14 +4,14 @@ import dataclasses
 import operator
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.integrations.llm.billable import Counts
+from raftalloc.client.throttle.pricing.billable import Counts
+from raftalloc.client.throttle.pricing.calls import price_call
 from raftalloc.integrations.llm.content import OUTPUT_FIELDS, measure_content
 from raftalloc.integrations.llm.dialects import INVOCATION_METRICS, usage_in_metrics
 from raftalloc.integrations.llm.estimate import BYTES_PER_TOKEN, Tokens
 from raftalloc.integrations.llm.framing import DONE, JsonBody, stream_framing
 from raftalloc.integrations.llm.hosted_tools import HostedTools
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
-from raftalloc.integrations.llm.pricing import bill
 from raftalloc.integrations.llm.tool_use import TOOL_FIELDS, ToolUse
 from raftalloc.integrations.llm.usage import ReportedUsage
 
@@ -137,7 +137,7 @@ class ResponseReader:
         is_exact &= not self._framing.has_lost
         if is_exact:
             self.exact_counts = counts
-        return bill(counts, details, model, pricing, is_exact=is_exact)
+        return price_call(counts, details, model, pricing, is_exact=is_exact)
 
     def _read_event(self, event: JsonObject) -> None:
         kind = as_text(event.get("type"))

@@ -8,6 +8,8 @@ import math
 import shlex
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftalloc.client.throttle.pricing.calls import list_provider
+from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.client.throttle.refusals import MODEL_NOT_ALLOWED
 from raftalloc.errors import (
     OutcomeUnknown,
@@ -18,7 +20,6 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
-from raftalloc.integrations.llm.pricing import load_list_prices
 from raftalloc.integrations.llm.providers import ErrorFormat
 
 if TYPE_CHECKING:
@@ -121,7 +122,6 @@ def unpriced_api(limit: str) -> Rejected:
 
 
 def unpriced_tool(limit: str, tool: str) -> Rejected:
-    # A price for the model alone would replace its list prices.
     command = shlex.join(("raftalloc", "price", "set", f"{limit}:requests=PRICE"))
     remedy = (
         f"remove the tool, or run `{command}` to charge every request, per million; "
@@ -131,15 +131,20 @@ def unpriced_tool(limit: str, tool: str) -> Rejected:
     return Rejected("UNMETERED_CALL", message, remedy=remedy)
 
 
+def unaffordable_fallback(model: str) -> Rejected:
+    message = f"a budget has nothing left for the fallback model {model!r}"
+    return Rejected("BUDGET_EXCEEDED", message, remedy="remove the fallback, or raise the budget")
+
+
 def explain_rejection(error: Rejected, quote: Quote, limit: str) -> Rejected:
     """Give a rejection the remedy that suits an LLM call."""
     plan = quote.plan
     if error.code == "UNPRICED_MODEL" and plan.hides_cost:
         return unmetered_call(limit, plan.model)
     if error.code == "UNPRICED_MODEL" and plan.model and (pricing := quote.pricing()):
-        if not pricing.list_provider:
+        if not list_provider(pricing):
             remedy = f"for list prices, run `raftalloc price import {shlex.quote(limit)}` instead"
-        elif load_list_prices() is None:
+        elif loader.source is None:
             command = shlex.join(("raftalloc", "price", "import", limit, plan.model))
             remedy = f"for list prices, install raftalloc[llm] here or run `{command}` instead"
         else:

@@ -3,7 +3,7 @@
 import dataclasses
 from typing import Final
 
-from raftalloc.integrations.llm.billable import (
+from raftalloc.client.throttle.pricing.billable import (
     IMAGE_STAND_IN,
     IMAGES,
     STORAGE_SEARCHES,

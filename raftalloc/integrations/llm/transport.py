@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, overlo
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.limiter import caller_key, principal_key
 from raftalloc.client.throttle.permit import bind_to_loop
+from raftalloc.core.model.accounting.model_names import to_ascii
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm import stream_usage
 from raftalloc.integrations.llm.body import (
@@ -255,7 +256,7 @@ class _MeteredTransport:
     ) -> Limiter:
         remedy = f"return one from {_LIMITER_SOURCES[kind]}"
         try:
-            limiter = self.choose_limiter(model)
+            limiter = self.choose_limiter(to_ascii(model))
         except LookupError as error:
             problem = f"raised {error!r} for model {model!r}"
             raise InvalidRequest("limiter", problem, remedy) from error
@@ -263,6 +264,16 @@ class _MeteredTransport:
             problem = f"returned {type(limiter).__name__} for model {model!r}"
             raise InvalidRequest("limiter", problem, remedy)
         return limiter
+
+    def _fallback_limiter[Limiter: (RateLimiter, SyncRateLimiter)](
+        self, default: Limiter, model: str
+    ) -> Limiter:
+        try:
+            return self._limiter(model, type(default))
+        except (
+            InvalidRequest
+        ):  # A function may know only the models that the program asks for first.
+            return default
 
     def _limiter_for_read[Limiter: (RateLimiter, SyncRateLimiter)](
         self, request: httpx2.Request, kind: type[Limiter]
@@ -381,7 +392,10 @@ class _Transport(_MeteredTransport):
                 principal = principal_key(limiter, plan.model)
                 exchange = self._take_over(request, caller)
                 if exchange is None:
-                    exchange = self.meter.admit_blocking(plan, limiter, _wait(request), principal)
+                    others = functools.partial(self._fallback_limiter, limiter)
+                    exchange = self.meter.admit_blocking(
+                        plan, limiter, _wait(request), principal, others
+                    )
             elif limiter_for_read := self._limiter_for_read(request, SyncRateLimiter):
                 caller = caller_key(limiter_for_read, "")
                 exchange = self._take_over(request, caller)
@@ -454,7 +468,10 @@ class _AsyncTransport(_MeteredTransport):
                 principal = principal_key(limiter, plan.model)
                 exchange = self._take_over(request, caller)
                 if exchange is None:
-                    exchange = await self.meter.admit(plan, limiter, _wait(request), principal)
+                    others = functools.partial(self._fallback_limiter, limiter)
+                    exchange = await self.meter.admit(
+                        plan, limiter, _wait(request), principal, others
+                    )
             elif limiter_for_read := self._limiter_for_read(request, RateLimiter):
                 caller = caller_key(limiter_for_read, "")
                 exchange = self._take_over(request, caller)

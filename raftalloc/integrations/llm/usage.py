@@ -5,7 +5,7 @@ The format is recognized by its fields, because a gateway's address does not ide
 
 from typing import Final
 
-from raftalloc.integrations.llm.billable import Counts, Details, Part
+from raftalloc.client.throttle.pricing.billable import Counts, Details, Part
 from raftalloc.integrations.llm.dialects import find_usage, read_units
 from raftalloc.integrations.llm.endpoints import MODEL_LENGTH_MAX
 from raftalloc.integrations.llm.estimate import Tokens
@@ -94,6 +94,9 @@ class ReportedUsage:
                 parts.append(Part(model[:MODEL_LENGTH_MAX], part, {}))
             elif kind != "message":  # such as a fallback to another model
                 self.details.has_unpriced_part = True
+            if kind == "fallback_message":  # A stream's first event names the model that declined.
+                model = as_text(iteration.get("model"))[:MODEL_LENGTH_MAX]
+                self.details.model = model or self.details.model
         return parts
 
     def resolve(self, fallback: Tokens, *, is_final: bool) -> tuple[Counts, bool]:

@@ -33,6 +33,7 @@ from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, fin
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
 
+    from raftalloc import RateLimiter
     from raftalloc.errors import RaftallocError
     from raftalloc.integrations.llm.call import Exchange, Plan
     from raftalloc.integrations.llm.refusals import ErrorResponse
@@ -237,14 +238,18 @@ class Gateway:
         name = request.route.upstream.name
         account = request.account
         headers = request.http.headers
-        limiter = account.limiter(
-            request.route.upstream.limit_for(plan.model if plan else ""), headers
-        )
+
+        def limiter_for(model: str) -> RateLimiter:
+            return account.limiter(request.route.upstream.limit_for(model), headers)
+
+        limiter = limiter_for(plan.model if plan else "")
         timeout = self._longest_wait(headers)
         self.waiting.take(account.principal)
         try:
             if plan:
-                return await self._meters[name].admit(plan, limiter, timeout, account.principal)
+                return await self._meters[name].admit(
+                    plan, limiter, timeout, account.principal, limiter_for
+                )
             return CountedRequest(await admit_request(limiter, timeout), NETWORK_ERRORS)
         except Rejected as error:
             if error.code != "UNPRICED_MODEL" or request.route.upstream.is_llm:

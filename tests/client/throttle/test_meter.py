@@ -6,6 +6,8 @@ from hypothesis import strategies as st
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.throttle import bill as bills
+from raftalloc.client.throttle.pricing.billable import Counts
+from raftalloc.client.throttle.pricing.calls import PricedUsage
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import WaitQueue
 from raftalloc.core.invariants import check
@@ -131,14 +133,23 @@ def test_report_whose_reply_was_lost_counts_once():
     assert total(cluster) == 300
 
 
-@pytest.mark.parametrize("takes_cost", [False, True])
-def test_usage_is_packed_into_the_fields_of_its_name(takes_cost):
-    counts = {"input": 2, "output": 3, "cache_read": 4, "cache_write": 5, "cache_write_1h": 6}
-    bill = bills.of_usage(1, TokenUsage(**counts, cost_nanos=7), takes_cost=takes_cost)
-    prefix = "costed_" if takes_cost else ""
-    tokens = {f"{prefix}{name}_tokens": count for name, count in counts.items()}
-    expected = throttle_pb2.Bill(requests=1, cost_nanos=7 if takes_cost else 0, **tokens)
+COUNTS = {"input": 2, "output": 3, "cache_read": 4, "cache_write": 5, "cache_write_1h": 6}
+
+
+@pytest.mark.parametrize(("kind", "prefix"), [(TokenUsage, ""), (PricedUsage, "costed_")])
+def test_usage_is_packed_into_the_fields_of_its_name(kind, prefix):
+    bill = bills.of_usage(1, kind(**COUNTS, cost_nanos=7))
+    tokens = {f"{prefix}{name}_tokens": count for name, count in COUNTS.items()}
+    expected = throttle_pb2.Bill(requests=1, cost_nanos=7 if prefix else 0, **tokens)
     assert bills.to_proto(bill) == expected
+
+
+def test_tokens_with_an_own_price_are_packed_into_the_plain_fields():
+    bill = bills.of_usage(1, PricedUsage(2, 3, 4, cost_nanos=7, own=Counts(0, 0, 4)))
+    assert bills.to_proto(bill) == throttle_pb2.Bill(
+        requests=1, costed_input_tokens=2, costed_output_tokens=3, cache_read_tokens=4, cost_nanos=7
+    )
+    assert bills.without_cost(bill) == bills.of_usage(1, TokenUsage(2, 3, 4))
 
 
 def test_unmetered_call_is_marked_once():

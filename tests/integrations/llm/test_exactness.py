@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.api.v1.throttle_pb2 import CallPricing
+from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.integrations.llm import call, transport
 from raftalloc.integrations.llm.framing import BUFFER_BYTES_MAX
 from raftalloc.integrations.llm.meter import Meter
@@ -34,6 +35,7 @@ class Attempt:
     """One call at list prices, on a virtual clock."""
 
     def __init__(self, clock, source="openai", path="/v1/responses", meter=None, **body):
+        loader.block()
         self.clock = clock
         self.permit = mock.Mock()
         errors = transport._network_errors(httpx)

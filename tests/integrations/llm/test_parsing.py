@@ -91,6 +91,8 @@ def test_encoded_media_is_not_counted_as_text(block):
         ("/model/arn:aws:profile/opus:0/invoke-with-response-stream", {}, "arn:aws:profile/opus:0"),
         ("/openai/deployments/prod/chat/completions", {"model": 5}, "prod"),
         ("/v1/messages", {"model": "a\x1b\ud800" + "b" * 999}, "a__" + "b" * 125),
+        ("/v1/messages", {"model": "Qwen 2.5\n7B\u202e"}, "Qwen 2.5_7B_"),
+        ("/v1/messages", {"model": "通" * 999}, "通" * 85),
     ],
 )
 def test_the_model_is_read_from_the_body_or_the_path(path, body, model):

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from raftalloc import ErrorScope, TokenUsage
+from raftalloc.client.throttle.pricing.list_prices import list_prices
 from raftalloc.integrations.llm import providers
 from raftalloc.integrations.llm.call import NetworkErrors
-from raftalloc.integrations.llm.list_prices import list_prices
 from raftalloc.integrations.llm.meter import Meter
 from raftalloc.integrations.llm.outcomes import classify, rejects_key
 from raftalloc.integrations.llm.providers import BEDROCK, GEMINI, OPENAI, find_provider

@@ -8,6 +8,7 @@ import pytest
 from genai_prices import Usage, calc_price
 
 from raftalloc.api.v1.throttle_pb2 import CallPricing
+from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.integrations.llm import Tokens, rate_limited
 from raftalloc.integrations.llm.call import NetworkErrors
 from raftalloc.integrations.llm.forecast import Caller, Forecaster, Unknowns
@@ -176,6 +177,7 @@ def test_a_hosted_tool_in_the_input_counts_like_any_other(request_):
 
 
 def usage_range(request):
+    loader.block()
     quote = Meter(NetworkErrors()).quote(
         plan(request), lambda: CallPricing(list_provider=request[0])
     )

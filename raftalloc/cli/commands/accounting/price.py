@@ -164,7 +164,7 @@ def import_prices(
     wins, unless you name that model.
     """
     with needs_extra("raftalloc price import", "llm", "genai_prices"):
-        from raftalloc.integrations.llm import list_prices as source
+        from raftalloc.client.throttle.pricing import list_prices as source
     effective_ms = _parse_effective(connection, effective)
     lenders = dict(map(_parse_lender, models or ()))
     at_ms = effective_ms or SystemClock().wall_ms()

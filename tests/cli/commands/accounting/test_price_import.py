@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from genai_prices import Usage, calc_price
 
-import raftalloc.integrations.llm
+import raftalloc.client.throttle.pricing
 from raftalloc import TokenUsage
 from tests.integrations.llm.support import eventually
 
@@ -87,8 +87,8 @@ def test_a_deployment_borrows_prices(cli, replica):
 
 def test_a_missing_extra_names_the_install_command(cli, monkeypatch):
     monkeypatch.setitem(sys.modules, "genai_prices", None)
-    monkeypatch.delitem(sys.modules, "raftalloc.integrations.llm.list_prices", raising=False)
-    monkeypatch.delattr(raftalloc.integrations.llm, "list_prices", raising=False)
+    monkeypatch.delitem(sys.modules, "raftalloc.client.throttle.pricing.list_prices", raising=False)
+    monkeypatch.delattr(raftalloc.client.throttle.pricing, "list_prices", raising=False)
     assert "raftalloc[llm]" in cli("price import openai", exit_code=2).output
 
 

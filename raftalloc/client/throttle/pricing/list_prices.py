@@ -2,6 +2,7 @@
 
 import functools
 import re
+import time
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
@@ -9,9 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 import genai_prices
 from genai_prices import data_snapshot, types
 
-from raftalloc.core.model.accounting.model_names import to_model_id
-from raftalloc.errors import InvalidRequest
-from raftalloc.integrations.llm.billable import (
+from raftalloc.client.throttle.pricing.billable import (
     IMAGE_STAND_IN,
     IMAGES,
     NANOS_PER_DOLLAR,
@@ -19,8 +18,10 @@ from raftalloc.integrations.llm.billable import (
     WEB_SEARCHES,
     Counts,
     Details,
+    Endpoint,
 )
-from raftalloc.runtime.system import SystemClock
+from raftalloc.core.model.accounting.model_names import to_model_id
+from raftalloc.errors import InvalidRequest
 from raftalloc.values.text import quote
 
 if TYPE_CHECKING:
@@ -61,9 +62,9 @@ _ONE_SEARCH_MODELS: Final = ("gemini-1", "gemini-2")
 # The library refuses to guess how media and cache reads overlap.
 _NO_CACHED_MEDIA: Final = {f"cache_{kind}_read_tokens": 0 for kind in _MEDIA}
 _AUDIO_TOKENS_PER_SECOND: Final = 32
-_MINUTE_MS: Final = 60_000
+_DECISION_LISTS: Final = {"openai": "openai-decisions"}
+_NO_KINDS: Final[frozenset[str]] = frozenset()
 _PROVIDERS: Final = data_snapshot.get_snapshot().providers
-_clock: Final = SystemClock()
 
 
 class ListPrices(NamedTuple):
@@ -109,30 +110,43 @@ def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPric
 
 
 def list_cost(
-    provider_id: str, names: Sequence[str], counts: Counts, details: Details, *, with_request: bool
+    provider_id: str,
+    names: Sequence[str],
+    counts: Counts,
+    details: Details,
+    *,
+    with_request: bool,
+    without: frozenset[str] = _NO_KINDS,
 ) -> tuple[int, bool] | None:
-    """Price a call as the first of `names` that is listed. Return its nanos, and whether that is all."""
-    minute = _clock.wall_ms() // _MINUTE_MS
+    """Price a call as the first of `names` that is listed. Return its nanos, and whether that is all.
+
+    The model's tokens in the fields `without` cost nothing, but count toward the length of the prompt.
+    """
+    minute = _minute()
     found = (_find_rates(provider_id, name, details.tier, minute) for name in names if name)
     rates = next(filter(None, found), None)
     if rates is None:
         return None
-    nanos = rates.request_nanos if with_request else 0.0
+    if details.endpoint is Endpoint.DECISIONS and (other := _DECISION_LISTS.get(provider_id)):
+        rates = _find_rates(other, rates.model_id, details.tier, minute) or rates
+    nanos = rates.request_nanos * details.requests if with_request else 0.0
     is_complete = rates.has_tier and not details.has_unpriced_part
     for part in details.parts:
         own = _find_rates(provider_id, part.model, details.tier, minute) if part.model else rates
         is_complete &= own is not None
         if own is None and part.stand_in:
             own = _find_rates(provider_id, part.stand_in, details.tier, minute)
-        cost, is_priced = (own or rates).nanos(part.counts, part.units)
+        left_out = _NO_KINDS if part.model else without
+        cost, is_priced = (own or rates).nanos(part.counts, part.units, left_out)
         nanos += cost
         is_complete &= is_priced
-        counts = Counts(
-            *(max(0, whole - share) for whole, share in zip(counts, part.counts, strict=True))
-        )
-    rest, is_priced = rates.nanos(counts, details.units)
+        counts = counts.less(part.counts)
+    units = details.units
     if details.unseen_tokens is not None:
-        nanos += rates.premium_nanos(counts, details.unseen_tokens)
+        nanos += rates.premium_nanos(counts, details.unseen_tokens, without)
+    elif details.endpoint is Endpoint.IMAGES and not details.usage.get("output_tokens_details"):
+        units = {**units, "output_image_tokens": counts.output}
+    rest, is_priced = rates.nanos(counts, units, without, details.requests)
     for unit in _FEES:
         if count := details.units.get(unit):
             fee = rates.fee_nanos(unit)
@@ -145,7 +159,7 @@ def list_cost(
 
 def lists_fee(provider_id: str, unit: str) -> bool:
     """Check whether any of a provider's models has a price for a hosted tool's unit."""
-    minute = _clock.wall_ms() // _MINUTE_MS
+    minute = _minute()
     if unit == IMAGES:
         return _find_rates(provider_id, IMAGE_STAND_IN, None, minute) is not None
     return unit in _FEES and _highest_fee_nanos(provider_id, unit, minute) > 0
@@ -155,6 +169,7 @@ class _Rates:
     """One model's prices at one time. The library takes 0.4 ms a call, so plain tokens bypass it."""
 
     def __init__(self, model_id: str, prices: types.ModelPrice, *, has_tier: bool) -> None:
+        self.model_id = model_id
         self.has_tier = has_tier
         self.bills_one_search = model_id.startswith(_ONE_SEARCH_MODELS)
         self.request_nanos = _nanos_each(prices.requests_kcount)
@@ -180,23 +195,31 @@ class _Rates:
         price = getattr(self._prices, _FEES[unit])
         return None if price is None else _nanos_each(price)
 
-    def plain_nanos(self, counts: Counts) -> float:
-        prompt = sum(counts) - counts.output
+    def plain_nanos(self, counts: Counts, prompt: int) -> float:
         prices = next(prices for start, prices in self._by_length if prompt > start)
         return sum(map(float.__mul__, prices, counts))
 
-    def premium_nanos(self, counts: Counts, unseen: int) -> float:
+    def premium_nanos(self, counts: Counts, unseen: int, without: frozenset[str]) -> float:
         """Return the most that media and the cache can add to the plain cost."""
-        prompt = sum(counts) - counts.output
-        plain = self.plain_nanos(counts)
-        highest = max(plain, self.plain_nanos(Counts(prompt, counts.output)))
+        prompt = counts.prompt
+        cases = [counts, Counts(prompt, counts.output)]
         if self._writes_unasked:
-            highest = max(highest, self.plain_nanos(Counts(0, counts.output, cache_write=prompt)))
-        media = unseen * self._input_premium + counts.output * self._output_premium
-        return highest - plain + media
+            cases.append(Counts(0, counts.output, cache_write=prompt))
+        costs = [self.plain_nanos(each, prompt) for each in cases]
+        media = Counts(unseen, counts.output)
+        if without:
+            media = media.less(media.only(without))
+        premium = media.input * self._input_premium + media.output * self._output_premium
+        return max(costs) - costs[0] + premium
 
-    def nanos(self, counts: Counts, units: dict[str, float]) -> tuple[float, bool]:
+    def nanos(
+        self, counts: Counts, units: dict[str, float], without: frozenset[str], requests: int = 1
+    ) -> tuple[float, bool]:
         """Return the cost without fees for requests and tools, and whether every unit has a price."""
+        prompt = counts.prompt // requests
+        if without:
+            counts = counts.less(counts.only(without))
+            units = _drop_units(units, without)
         if units:
             units = {
                 name: count for name, count in units.items() if name not in self._ignored_units
@@ -208,20 +231,41 @@ class _Rates:
             units = {**units, "audio_seconds": seconds, "input_audio_seconds": seconds}
             is_priced = not self._listed
         if not units:
-            return self.plain_nanos(counts), is_priced
+            return self.plain_nanos(counts, prompt), is_priced
         usage = types.Usage(
-            input_tokens=sum(counts) - counts.output,
+            input_tokens=counts.prompt,
             output_tokens=counts.output,
             cache_read_tokens=counts.cache_read,
             cache_write_tokens=counts.cache_write + counts.cache_write_1h,
             cache_write_1h_tokens=counts.cache_write_1h,
             **_NO_CACHED_MEDIA | units,
         )
+        prices = self._prices
+        if prompt != counts.prompt:  # The library would take the length from the counts.
+            at_length = {key: _at_length(getattr(prices, key), prompt) for key in self._listed}
+            prices = types.ModelPrice(**at_length)
         try:
-            dollars = self._prices.calc_price(usage)["total_price"]
+            dollars = prices.calc_price(usage)["total_price"]
         except ValueError:  # The counts contradict each other.
-            return self.plain_nanos(counts), False
+            return self.plain_nanos(counts, prompt), False
         return float(dollars * NANOS_PER_DOLLAR) - self.request_nanos, is_priced
+
+
+def _drop_units(units: dict[str, float], kinds: frozenset[str]) -> dict[str, float]:
+    """Remove the shares of these kinds of token. A medium's input includes its cache reads."""
+    has_output = "output" not in kinds
+    kept = {name: count for name, count in units.items() if has_output or "output_" not in name}
+    for medium in _MEDIA:
+        whole, read = f"input_{medium}_tokens", f"cache_{medium}_read_tokens"
+        cached = kept.get(read, 0)
+        fresh = 0 if "input" in kinds else max(0, kept.get(whole, 0) - cached)
+        kept[read] = 0 if "cache_read" in kinds else cached
+        kept[whole] = fresh + kept[read]
+    return {name: count for name, count in kept.items() if count}
+
+
+def _minute() -> int:
+    return int(time.time()) // 60  # noqa: TID251 - the client has no Clock
 
 
 def _find_model(provider: types.Provider, name: str) -> types.ModelInfo | None:

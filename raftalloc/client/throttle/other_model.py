@@ -1,0 +1,34 @@
+"""Bill a call to the model that answered it, if its permit is for another."""
+
+from typing import TYPE_CHECKING
+
+from raftalloc.client.throttle.bill import Bill, of_usage
+from raftalloc.client.throttle.cost import ZERO
+from raftalloc.client.throttle.driver import Driver, clock
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.client.throttle.usage import TokenUsage
+
+
+class OtherModel:
+    """One call's entry in a model's meter. Settle the permit with `BilledElsewhere`, for the rate limits."""
+
+    def __init__(self, driver: Driver) -> None:
+        self.model = driver.state.caller.model
+        self._driver = driver
+        self._estimate: Bill | None = 0
+        with driver.update() as state:
+            state.refresh_pricing(clock())
+
+    def pricing(self) -> CallPricing | None:
+        return self._driver.pricing()
+
+    def charge(self, usage: TokenUsage) -> None:
+        """Bill a usage from `price_call`, in place of an earlier estimate. This does no I/O."""
+        bill = of_usage(1, usage)
+        with self._driver.update() as state:
+            if self._estimate is not None:
+                state.amend(ZERO, self._estimate, bill, usage.estimated)
+                state.flush(clock())  # The permit's hold is about to end.
+                self._estimate = bill if usage.estimated else None
