@@ -24,6 +24,7 @@ from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.integrations.proxy.upstreams import Upstream
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, ScriptedProvider, base_url, eventually
+from tests.integrations.proxy.routes import Routes
 from tools.support.background_loop import running_in_background
 from tools.support.mock_provider.account import price_table
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -157,6 +158,12 @@ def team(cluster, manager, provider, on_loop, caplog):
     assert team.gateway.calls.used == team.gateway.waiting.used == team.gateway.buffered.used == 0
     log = "".join(each.getMessage() for each in caplog.get_records("call"))
     assert not [each for each in ("a call failed", "sk-provider", team.token.secret) if each in log]
+
+
+@pytest.fixture
+def routes(team, cluster, manager, provider):
+    with contextlib.ExitStack() as stack:
+        yield Routes(team, cluster, manager, provider, stack)
 
 
 @pytest.fixture

@@ -73,7 +73,7 @@ class ListPrices(NamedTuple):
     Attributes:
         provider: Its ID in genai-prices.
         by_model: The base price per million, by model and dimension.
-        patterns: For each of those models' IDs, the regular expression that its names match.
+        patterns: For each listed model's ID, the regular expression that its names match.
     """
 
     provider: str
@@ -101,11 +101,13 @@ def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPric
         if hourly and (prices := max(map(_convert, hourly), key=lambda each: sum(each.values()))):
             result.by_model[name] = {key: f"{price:f}" for key, price in prices.items()}
             assert model is not None
-            result.patterns[model.id] = _to_pattern(model.match)
+            result.patterns[model.id] = _find_pattern(provider, model)
         elif models:
             problem = f"{SOURCE} has no token price for {quote(name)} at {provider.id}"
             remedy = "borrow a listed model's with NAME=MODEL, or use `raftalloc price set --model`"
             raise InvalidRequest("model", problem, remedy)
+    if not models:  # A fine-tuned model, for one, has no name of its own and so no flat price.
+        result.patterns.update({each.id: _find_pattern(provider, each) for each in provider.models})
     return result
 
 
@@ -328,6 +330,13 @@ def _aliases(match: object) -> Iterator[str]:
     elif isinstance(match, types.ClauseOr):
         for clause in match.or_:
             yield from _aliases(clause)
+
+
+def _find_pattern(provider: types.Provider, model: types.ModelInfo) -> str:
+    """Return the pattern of a model's names. A reseller also accepts those of the model's maker."""
+    makers = (each for each in _PROVIDERS if each.id in (provider.fallback_model_providers or ()))
+    same = (each for maker in makers for each in maker.models if each.id == model.id)
+    return "|".join(dict.fromkeys(_to_pattern(each.match) for each in (model, *same)))
 
 
 def _to_pattern(match: types.MatchLogic) -> str:
