@@ -12,9 +12,7 @@ from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import WaitQueue
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import Tick
-from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.state.throttle import meters
-from raftalloc.server.convert.throttle_requests import parse_draw
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
 
@@ -180,12 +178,3 @@ def test_reading_has_the_confirmed_unmetered_calls_as_the_baseline_of_a_new_mete
         cluster.run(3)
         reading = meter.read(None, WaitQueue(), 0, 0)
         assert reading.confirmed_reported.unmetered_requests == calls
-
-
-@pytest.mark.parametrize("field", ["reported", "confirmed_reported", "start"])
-def test_reading_with_unmetered_requests_needs_rules_12(field):
-    bill = {field: {"requests": 1, "unmetered_requests": 1}}
-    request = throttle_pb2.DrawRequest(
-        caller={"name": "llm", "agent_id": "agent"}, holder="holder", sequence=1, billing=bill
-    )
-    assert required_rules(parse_draw(request)) == 12

@@ -24,6 +24,10 @@ SONNET = "claude-sonnet-4-5"
 LONG = TokenUsage(250_000, 1_000)
 CALL = TokenUsage(100_000, 50_000)
 PAST = "2026-01-01"
+SHARES = [
+    pytest.param(slice(0, None, 40), id="sample"),
+    *(pytest.param(slice(n, None, 4), id=f"quarter{n}", marks=pytest.mark.heavy) for n in range(4)),
+]
 
 
 def test_long_prompt_costs_the_same_by_every_route(routes):
@@ -226,11 +230,11 @@ def test_model_without_a_flat_price_has_its_list_price(routes, source, model):
 
 
 @pytest.mark.parametrize("source", ["openai", "anthropic", "google"])
-@pytest.mark.parametrize("step", [40, pytest.param(1, marks=pytest.mark.heavy)])
-def test_listed_models_cost_the_librarys_price_less_the_discount(routes, manager, source, step):
+@pytest.mark.parametrize("share", SHARES)
+def test_listed_models_cost_the_librarys_price_less_the_discount(routes, manager, source, share):
     routes.import_prices(source)
     manager.update_prices(discounts={routes.team.name: "15%"})
-    names = list(list_prices(source, [], SystemClock().wall_ms()).by_model)[::step]
+    names = list(list_prices(source, [], SystemClock().wall_ms()).by_model)[share]
     clients = {route: routes.client(route) for route in SDK_ROUTES}
     expected = dict.fromkeys(names, 0.0)
     for usage in (TokenUsage(20_000, 3_000, 8_000, 4_000), TokenUsage(300_000, 3_000)):

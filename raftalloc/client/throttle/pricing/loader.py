@@ -29,7 +29,7 @@ class Loader:
     def start(self) -> Future[None]:
         with self._lock:
             if self._future is None:
-                self._future = future = Future()
+                self._future = future = Future[None]()
                 future.set_running_or_notify_cancel()  # One cancelled caller must not cancel the others.
                 thread = threading.Thread(target=self._run, args=[future], name="raftalloc-prices")
                 try:
