@@ -1,7 +1,7 @@
 """`Permit`, the right to make one call to a provider."""
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final, Self
 from urllib.parse import quote
 
 from raftalloc.client.model.rate_limits import DIMENSIONS, check_count
@@ -21,10 +21,6 @@ from raftalloc.client.throttle.feedback import LIMIT, PAUSE_S_MAX, SUCCESS, Call
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import Source
 from raftalloc.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from typing import Self
-
 
 _REFUSED: Final = (CallOutcome.RATE_LIMITED, CallOutcome.BILLING_ERROR)
 

@@ -15,7 +15,6 @@ from raftalloc.core.model.commands import Tick
 from raftalloc.core.state.throttle import meters
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
-from tools.support.released_rules import required_rules
 
 counts = st.lists(st.integers(0, 3) | st.integers(0, 1 << 60), min_size=13, max_size=13)
 
