@@ -3,7 +3,12 @@
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.client.throttle.pricing.billable import IMAGES, STORAGE_SEARCHES, WEB_SEARCHES
+from raftalloc.client.throttle.pricing.billable import (
+    IMAGES,
+    STORAGE_SEARCHES,
+    WEB_SEARCHES,
+    always_searches,
+)
 from raftalloc.integrations.llm.endpoints import MODEL_LENGTH_MAX
 from raftalloc.integrations.llm.payload import JsonObject, as_list, as_object, as_text
 
@@ -62,13 +67,13 @@ def find_hosted_tools(
 ) -> HostedTools | None:
     """Return None if the provider runs no tool for this request. `parts` are its `request_parts`."""
     tools = list(_declared_tools(body, parts))
-    always_searches = body.get("web_search_options") is not None or "-search-" in model
-    if not (tools or always_searches):
+    searches = body.get("web_search_options") is not None or always_searches(model)
+    if not (tools or searches):
         return None
     names = {name for tool in tools for name in _names(as_object(tool))} - _OWN_TOOLS
     if path.endswith("/interactions"):  # Its types are Gemini's keys, in snake case.
         names = set(map(_camel_case, names)) - _OWN_TOOLS
-    if always_searches:
+    if searches:
         names.add("web_search_options")
     if not names:
         return None

@@ -44,15 +44,15 @@ def test_models_own_request_price_is_the_exact_cost(team, post, caplog, prices):
     assert "real cost" not in caplog.text
 
 
-def test_report_decides_from_prices_that_are_set_after_the_call(team, post):
+def test_report_decides_from_prices_with_a_past_date(team, post):
     set_prices(team, TOKEN_PRICES)
     post("/v1/batches", {"input_file_id": "file_1"})
     eventually(lambda: usage(team), [("requests", 1, 0)])
-    set_prices(team, TOKEN_PRICES | {"requests": 0})
-    assert unknown_calls(team) == {"": 1}
-    assert team.cost().groups[0].incomplete
     set_prices(team, {"requests": 5_000})
-    expect_cost(team, 0.005)
+    assert (team.cost().total, unknown_calls(team)) == (0, {"": 1})
+    team.manager.update_prices(token_rates={team.name: {"requests": 5_000}}, effective="2026-01-01")
+    assert (team.cost().total, unknown_calls(team)) == (pytest.approx(0.005), {"": 1})
+    assert team.cost().groups[0].incomplete
 
 
 def test_token_prices_of_another_model_make_the_cost_unknown(team, post, caplog):

@@ -24,6 +24,7 @@ SONNET = "claude-sonnet-4-5"
 LONG = TokenUsage(250_000, 1_000)
 CALL = TokenUsage(100_000, 50_000)
 PAST = "2026-01-01"
+SEARCH_FEE = 0.01
 SHARES = [
     pytest.param(slice(0, None, 40), id="sample"),
     *(pytest.param(slice(n, None, 4), id=f"quarter{n}", marks=pytest.mark.heavy) for n in range(4)),
@@ -62,6 +63,13 @@ def test_estimate_and_its_amendment_have_list_prices(routes):
     routes.expect(0, 1.5225)
     permit.amend(usage=TokenUsage(260_000, 1_000))
     routes.expect(1.5825)
+
+
+def test_model_that_always_searches_pays_the_fee_by_every_route(routes):
+    routes.import_prices("openai")
+    for route in ROUTES:
+        routes.call(route, "gpt-4o-search-preview", CALL)
+    routes.expect(0, 3 * (0.75 + SEARCH_FEE))
 
 
 def test_several_requests_in_one_permit_are_not_one_long_prompt(routes):
@@ -250,6 +258,8 @@ def test_listed_models_cost_the_librarys_price_less_the_discount(routes, manager
                 create(client, model=name)
             routes.call("usage", name, usage)
             expected[name] += 0.85 * float(calc_price(counts, name, provider_id=source).total_price)
+            if "-search-" in name:
+                expected[name] += 0.85 * SEARCH_FEE
     eventually(routes.spent, pytest.approx(3 * sum(expected.values()), abs=1e-5))
     for route in ROUTES:
         eventually(lambda route=route: routes.by_model(route), pytest.approx(expected, abs=1e-6))

@@ -18,6 +18,11 @@ _FLAT_UNITS: Final = frozenset(
 _FLAT_UNITS_AND_FEES: Final = _FLAT_UNITS | {WEB_SEARCHES, STORAGE_SEARCHES}
 
 
+def always_searches(model: str) -> bool:
+    """Check for a model that searches the web on every call, without reporting it."""
+    return "-search-" in model
+
+
 class Endpoint(enum.Enum):
     """The kind of API that was called, where that affects the price."""
 

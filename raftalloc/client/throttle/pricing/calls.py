@@ -9,7 +9,14 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.client.throttle.pricing.billable import NANOS_PER_DOLLAR, NO_TOKENS, Counts, Details
+from raftalloc.client.throttle.pricing.billable import (
+    NANOS_PER_DOLLAR,
+    NO_TOKENS,
+    WEB_SEARCHES,
+    Counts,
+    Details,
+    always_searches,
+)
 from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.values.rates import COUNT_MAX
@@ -99,6 +106,9 @@ def price_usage(
     if isinstance(usage, PricedUsage) or not (any(counts) or usage.cost_nanos):
         return usage
     details = Details(requests=max(1, requests), cost_nanos=usage.cost_nanos)
+    if counts.output and always_searches(model):
+        details.units[WEB_SEARCHES] = details.requests
+        details.has_unpriced_part = True
     return price_call(counts, details, model, pricing, is_exact=not usage.estimated)
 
 
