@@ -17,7 +17,7 @@ LIST_LENGTH_MAX: Final = 2_000
 """The most characters in one list. A rejection repeats the list, and must fit in gRPC metadata."""
 ANY: Final = "any"
 """The word that clears a list. `none` would read as "no models"."""
-_REMEDY: Final = f"list patterns such as 'gpt-5*,claude-*', or use {ANY} alone to allow every model"
+_REMEDY: Final = f"list patterns such as 'gpt-5*,claude-*', with ? for a space, or use {ANY} alone to allow every model"
 _PATTERN: Final = re.compile(r"[!-+\--~]+")  # printable ASCII, except the space and the comma
 
 

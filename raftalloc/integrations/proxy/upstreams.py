@@ -7,7 +7,6 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from raftalloc.core.model.accounting.model_names import to_ascii
 from raftalloc.core.model.quotas.model_lists import matches_any
 from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.proxy.errors import ProxyError
@@ -59,7 +58,7 @@ class Upstream:
 
     def limit_for(self, model: str) -> str:
         for pattern, limit in self.model_limits:
-            if model and any(matches_any(each, [pattern]) for each in (model, to_ascii(model))):
+            if model and matches_any(model, [pattern]):
                 return limit
         return self.name
 

@@ -14,7 +14,7 @@ from raftalloc.server.convert import costs
 from raftalloc.server.edits.in_flight import PRICES
 from raftalloc.server.edits.prices.imports import summarize_imports
 from raftalloc.server.edits.prices.resolve import Resolution, resolve_prices
-from raftalloc.server.price_notes import describe_edit
+from raftalloc.server.servicers.price_notes import describe_edit
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call

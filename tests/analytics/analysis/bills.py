@@ -3,7 +3,7 @@
 from raftalloc.analytics.analysis.history import View
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1 import analytics_pb2 as pb
-from raftalloc.server.convert.costs import prices_to_proto
+from raftalloc.server.convert.costs import pack_prices
 from raftalloc.server.worker.analysis_tasks import analyze
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS
 
@@ -12,10 +12,8 @@ NOVEMBER = 28 * DAY
 
 
 def bill(log, by="team", **fields):
-    messages = pb.CostRequest(by=by, **fields), prices_to_proto(log.state.prices)
-    data = analyze(
-        Reader(log.fold, 0), "cost", View(), *(each.SerializeToString() for each in messages)
-    )
+    request = pb.CostRequest(by=by, **fields).SerializeToString()
+    data = analyze(Reader(log.fold, 0), "cost", View(), request, pack_prices(log.state.prices))
     return pb.CostResponse.FromString(data)
 
 

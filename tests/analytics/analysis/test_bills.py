@@ -85,8 +85,9 @@ def test_provider_price_covers_other_models_and_cached_tokens_cost_what_input_do
         ("small", 3, False),
     ]
     assert not found.unpriced
-    (warning,) = found.warnings
-    assert f"{NAME}:cache_read_tokens of model large" in warning
+    read, write = found.warnings
+    assert f"{NAME}:cache_read_tokens of model large" in read
+    assert f"{NAME}:cache_write_1h_tokens of model small" in write
 
 
 @pytest.mark.parametrize("model", ["", "m"])

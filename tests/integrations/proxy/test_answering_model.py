@@ -140,6 +140,7 @@ def test_function_that_chooses_a_limiter_gets_the_name_in_ascii(routes):
     [
         ("claude-sonnet-4-5[1m]", "claude-sonnet-4-5[1m]"),
         ("Qwen?2.5*", "Qwen 2.5 7B"),
+        ("Qwen_2.5_7B", "Qwen 2.5 7B"),
     ],
 )
 def test_list_allows_a_model_by_its_name(routes, pattern, model):
