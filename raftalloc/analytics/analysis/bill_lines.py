@@ -3,7 +3,6 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from fractions import Fraction
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.analytics.analysis.history import Group, History
@@ -132,8 +131,14 @@ def _describe_resource(line: analytics_pb2.CostLine, item: _Item, found: _Sum) -
     line.kind, line.node_class, line.gpu_model = item.name, item.node_class, item.model
     line.item = f"{item.name}:{item.node_class}" if item.node_class else item.name
     line.unit = f"{display_unit(item.name)} x h"
-    hours = Fraction(found.quantity * _ONE, unit_scale(item.name) * HOUR_MS)
-    return round(hours), round(Fraction(found.cost, SCALED_PER_PICO))
+    hours = _divide(found.quantity * _ONE, unit_scale(item.name) * HOUR_MS)
+    return hours, _divide(found.cost, SCALED_PER_PICO)
+
+
+def _divide(dividend: int, divisor: int) -> int:
+    """Round a quotient half to even."""
+    quotient, rest = divmod(dividend, divisor)
+    return quotient + (2 * rest + quotient % 2 > divisor)
 
 
 def _describe_calls(line: analytics_pb2.CostLine, item: _Item, found: _Sum) -> tuple[int, int]:
