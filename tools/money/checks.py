@@ -127,7 +127,9 @@ class Checks:
         expected = self._ledger.costs_by_path(1, until_ms).total()
         _compare("earlier bills", sum(each.cost for each in report.lines), expected, NANO)
         lines = sorted(" ".join(str(each).split()) for each in report.lines)
-        return Bills(lines, report.currency, await self.read_month(month))
+        start_ms, end_ms = await self.read_month(month)
+        # After a correction of the zone, a month that is over for budgets may still be open for bills.
+        return Bills(lines, report.currency, (start_ms, min(end_ms, until_ms)))
 
     async def read_month(self, month: str) -> tuple[int, int]:
         period = (await self._read_days(month=month)).period
