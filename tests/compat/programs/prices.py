@@ -3,6 +3,7 @@
 import json
 
 from raftalloc import TokenUsage
+from tests.compat.programs.neighbour import RIVAL
 from tests.compat.programs.support import bill, command, gives, spent, use_tokens
 
 MILLION = 1_000_000
@@ -41,7 +42,7 @@ def cache_price_of_zero_applies(manager):
     return cost_of_cached_tokens(manager, {"input_tokens": 10, "cache_read_tokens": 0})
 
 
-@gives([0, 2], embedded=True, heavy=True)
+@gives([0, 2], embedded=True, heavy=True, only_alone=True)
 def first_price_prices_the_past(manager):
     use_a_million(manager)
     unpriced = bill(manager)
@@ -77,12 +78,36 @@ def date_with_a_zone_outlasts_a_change_of_the_billing_zone(manager):
     return sorted(price.effective_ms for price in manager.get_prices().token_rates)
 
 
-@gives(["EUR", 2], embedded=True, heavy=True)
-def own_prices_can_be_relabelled(manager):
+@gives("InvalidRequest", embedded=True, heavy=True)
+def billed_currency_is_fixed(manager):
     set_price(manager, 2, currency="USD")
     use_a_million(manager)
     manager.update_prices(currency="EUR")
     return manager.analyze_cost().currency, bill(manager)
+
+
+@gives(["EUR", 2], embedded=True, heavy=True)
+def dated_currency_relabels_the_bill(manager):
+    set_price(manager, 2, currency="USD")
+    use_a_million(manager)
+    manager.update_prices(currency="EUR", effective="2020-01-01")
+    return manager.analyze_cost().currency, bill(manager)
+
+
+@gives(2, embedded=True, heavy=True)
+def removed_price_keeps_its_bill(manager):
+    set_price(manager, 2)
+    use_a_million(manager)
+    manager.set_prices({"cpu": 0.05})
+    return bill(manager)
+
+
+@gives(0, embedded=True, heavy=True)
+def late_price_leaves_the_past(manager):
+    manager.update_prices({"cpu": 1})
+    use_a_million(manager)
+    set_price(manager, 2)
+    return bill(manager)
 
 
 @gives({"teams": {"speech": 4, "vision": 2}, "total": 6}, embedded=True, heavy=True)
@@ -95,7 +120,8 @@ def moved_quota_leaves_its_past_with_the_old_team(manager):
     manager.set_quota("labeling", parent="speech")
     for _ in range(2):
         use_tokens(manager, "labeling", input_tokens=MILLION)
-    teams = {each.group: each.total for each in manager.analyze_cost(by="team").groups}
+    groups = manager.analyze_cost(by="team").groups
+    teams = {each.group: each.total for each in groups if each.group != RIVAL}
     return {"teams": teams, "total": bill(manager)}
 
 
