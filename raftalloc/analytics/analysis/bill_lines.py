@@ -136,7 +136,7 @@ def _describe_resource(line: analytics_pb2.CostLine, item: _Item, found: _Sum) -
 
 
 def _divide(dividend: int, divisor: int) -> int:
-    """Round the quotient half to even."""
+    """Round a quotient half to even."""
     quotient, rest = divmod(dividend, divisor)
     return quotient + (2 * rest + quotient % 2 > divisor)
 
