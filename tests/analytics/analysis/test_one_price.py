@@ -24,7 +24,8 @@ from tests.core.throttle.harness import NAME, caller, rate
 from tests.core.throttle.harness import cost as amounts
 
 LIMIT = SetRateLimit(NAME, "", LimitSpec((rate(1000),)))
-PRICES = set_prices({"cpu": 1}, {NAME: {"input_tokens": 2.5, "output_tokens": 10}})
+SET_PRICES = set_prices({"cpu": 1}, {NAME: {"input_tokens": 2.5, "output_tokens": 10}})
+PRICES = RecordedLog(SET_PRICES).state.prices
 CACHED = {"input_tokens": 10_000, "cache_read_tokens": 90_000, "output_tokens": 1_000}
 NANOS = 10**9
 
@@ -47,7 +48,7 @@ def earlier_spending(log, quotas, at_ms=0):
 
 
 def test_cached_tokens_without_a_price_cost_the_same_everywhere():
-    log = RecordedLog(LIMIT, PRICES, set_quota("acme", budgets={"cost": "50/month"}))
+    log = RecordedLog(LIMIT, SET_PRICES, set_quota("acme", budgets={"cost": "50/month"}))
     log.at(1, *call("acme", CACHED))
     log.at(2)
     request = CostRequest(by="team", from_ms=EPOCH_MS, line_step_ms=HOUR * 1000)
@@ -62,7 +63,7 @@ def test_cached_tokens_without_a_price_cost_the_same_everywhere():
 
 def test_projection_prices_each_teams_own_tokens():
     quotas = [set_quota(name, budgets={"cost": "50/month"}) for name in ("a", "b")]
-    log = RecordedLog(LIMIT, PRICES, *quotas)
+    log = RecordedLog(LIMIT, SET_PRICES, *quotas)
     log.at(1, *call("a", {"cache_read_tokens": 1000}), *call("b", {"output_tokens": 1000}))
     state = log.state
     budgets = [
@@ -78,7 +79,7 @@ def test_projection_prices_each_teams_own_tokens():
     ("parent", "teams"), [("root", {"early": 3}), ("org", {"early": 2, "org": 1})]
 )
 def test_row_filter_and_new_budget_agree_on_a_late_quota(parent, teams):
-    log = RecordedLog(PRICES, node("n", cpu=1000), set_quota("org"))
+    log = RecordedLog(SET_PRICES, node("n", cpu=1000), set_quota("org"))
     log.at(0, allocate("early_1", agent_type="early", cpu=1000))
     log.at(2 * HOUR, set_quota("early", parent=parent))
     log.at(3 * HOUR)
@@ -95,7 +96,7 @@ def test_row_filter_and_new_budget_agree_on_a_late_quota(parent, teams):
 
 
 def test_bill_metrics_merge_the_types_under_default():
-    log = RecordedLog(LIMIT, PRICES)
+    log = RecordedLog(LIMIT, SET_PRICES)
     log.at(1, *call("a", CACHED), *call("b", CACHED))
     lines = invoices.read_month(read(log), EPOCH_MS, log.state.now_ms, PRICES)
     assert {key[:2]: line.cost for key, line in lines.items()} == {
@@ -104,7 +105,9 @@ def test_bill_metrics_merge_the_types_under_default():
 
 
 def test_earlier_spending_ends_with_the_calls_of_its_last_millisecond():
-    log = RecordedLog(LIMIT, PRICES, node("n", cpu=1000), allocate("a_1", agent_type="a", cpu=1000))
+    log = RecordedLog(
+        LIMIT, SET_PRICES, node("n", cpu=1000), allocate("a_1", agent_type="a", cpu=1000)
+    )
     log.at(HOUR, *call("a", CACHED))
     log.at(2 * HOUR, *call("b", CACHED))
     at_ms = EPOCH_MS + HOUR * 1000
