@@ -31,6 +31,7 @@ PATH="$PWD/scripts:$PATH"
 idle=()  # Idle priority would make these tests wait for a free core.
 install_servers() { :; }
 install_actionlint() { :; }
+from_conda() { :; }
 chown() { :; }
 install_python() {
     [ ! -e "$PYTHON" ] || return 0  # An earlier install may be running it.
