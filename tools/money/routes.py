@@ -23,8 +23,8 @@ from raftalloc.cli.commands.cluster import setup as setup_commands
 from raftalloc.cli.connection import Connection
 from raftalloc.client.client import Client
 from raftalloc.client.model.price_tables import KEYS
+from raftalloc.client.throttle.pricing import list_prices
 from raftalloc.config.schema.setup import Prices
-from raftalloc.integrations.llm import list_prices
 from raftalloc.server.rpc import SERVICES
 from tools.money.prices import DISCOUNT, LIST, RESOURCES
 
