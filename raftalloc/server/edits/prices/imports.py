@@ -44,6 +44,8 @@ def merge_import(history: PriceHistory, message: PriceImport) -> tuple[list[str]
         lists = [TokenPrice(message.limit, LIST, 0, source=message.provider)]
     copy = [each for each in copy if (history.has_layers if each.pattern else each.model in models)]
     listed = set(map(key_of, copy))
+    if not message.patterns:  # An import that knows no names keeps those that are stored.
+        listed.update(key for key, each in current.items() if each.dimension == NAMES)
     ended += [
         each
         for key, each in current.items()

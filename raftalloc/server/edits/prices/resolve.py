@@ -62,6 +62,8 @@ def resolve_prices(
             history.end(TokenPrice(provider, LIST, 0, source=ENDED))
     given = costs.parse_price_list(PriceList(rates=patch.rates, token_rates=patch.token_rates))
     entries = day.match(_without_present_lists(given, stored, history), usage_of)
+    if patch.from_file:
+        entries = _keep_endings(entries, history)
     history.merge(entries, from_file=patch.from_file or prune, prune=prune)
     result.notes += _describe_skipped(entries, history)
     currency = _choose_currency(patch, stored.currency, history, is_billed=is_billed)
@@ -96,6 +98,19 @@ def _without_present_lists(
         if each.source
     }
     return [each for each in all_entries(given) if each not in present]
+
+
+def _keep_endings(given: list[Entry], history: PriceHistory) -> list[Entry]:
+    """Read a 0 at the instant of a deletion as that deletion. A reader without `is_ended` exports it so."""
+    endings = {
+        (key_of(each), each.effective_ms): replace(each, is_date_implied=False)
+        for each in history
+        if each.is_ended and each.is_date_implied
+    }
+    return [
+        each if each.picos else endings.get((key_of(each), each.effective_ms), each)
+        for each in given
+    ]
 
 
 def _describe_skipped(given: list[Entry], history: PriceHistory) -> list[str]:

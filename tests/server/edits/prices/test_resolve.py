@@ -163,6 +163,21 @@ def test_an_import_by_name_takes_over_from_the_operators_prices_from_now():
     assert run_import(stored, listed, NOW_MS + WEEK_MS, lenders={"m": "m"}) == stored
 
 
+def test_an_export_by_the_previous_release_does_not_make_a_deleted_price_free():
+    own = {"llm": {"m": {"input_tokens": 9}}}
+    stored = delete(first(prices(own)), own, NOW_MS)
+    exported = prices(own) + prices({"llm": {"m": {"input_tokens": 0}}}, NOW_MS)
+    assert edit(stored, exported, NOW_MS + 5, from_file=True) == stored
+
+
+def test_an_import_by_the_previous_release_keeps_the_names_of_a_model():
+    listed = {"m": {"input_tokens": 1}}
+    stored = run_import(NO_PRICES, listed, NOW_MS, patterns={"m": "^m"})
+    stored = edit(stored, prices({"llm": {"m": {"input_tokens": 9}}}), NOW_MS + 10)
+    stored = run_import(stored, listed, NOW_MS + 20)
+    assert of_model(stored, NOW_MS + 20, "m-2027").own == ("input_tokens",)
+
+
 def test_deleting_an_own_price_returns_to_the_latest_list_price():
     stored = run_import(NO_PRICES, {"m": {"input_tokens": 1}}, NOW_MS)
     own = {"llm": {"m": {"input_tokens": 9}}}
