@@ -211,6 +211,10 @@ class PriceList:
             if self.currency and not 0 < edit.effective_ms < now_ms:
                 raise Refused("the currency is fixed")
         entries = tuple(draft.entries.values())
+        priced = [each for each in entries if each.amount is not None]
+        stated = {(each.key, each.effective_ms) for each in priced}
+        if any((part, each.effective_ms) in stated for each in priced for part in each.parts):
+            raise Refused("one date has a price for all tokens and one for a part")
         return replace(self, entries=entries, currency=currency, zones=self._zones(edit, now_ms))
 
     def _zones(self, edit: Edit, now_ms: int) -> tuple[tuple[int, str], ...]:

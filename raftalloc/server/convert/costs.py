@@ -199,14 +199,14 @@ def parse_price_list(message: analytics_pb2.PriceList) -> PricesSet:
     ]
     _check_unique("prices.rates", prices)
     _check_unique("prices.token_rates", token_prices)
-    _check_totals(token_prices)
+    check_totals(token_prices)
     settings = PricesSet(
         (), (), message.currency, message.timezone and parse_zone(message.timezone)
     )
     return with_entries(settings, [*prices, *token_prices])
 
 
-def _check_totals(prices: Sequence[TokenPrice]) -> None:
+def check_totals(prices: Sequence[TokenPrice], advice: str = "") -> None:
     """Reject prices that would charge the same tokens twice."""
     stated = {(key_of(each), each.effective_ms) for each in prices if not each.is_ended}
     for price in work.counted(prices, 2):
@@ -214,7 +214,7 @@ def _check_totals(prices: Sequence[TokenPrice]) -> None:
             raise InvalidRequest(
                 "prices.token_rates",
                 f"{validation.quote(price.model or price.provider)} has prices for both tokens and their parts",
-                "price either tokens, or input_tokens and output_tokens",
+                f"price either tokens, or input_tokens and output_tokens{advice}",
             )
 
 

@@ -74,6 +74,8 @@ def resolve_prices(
         imported.effective_ms = day.match_import(imported.limit, imported.effective_ms)
         result.kept_models, result.has_flat_copy = merge_import(history, imported)
     result.prices = costs.with_entries(replace(result.prices, currency=currency), history)
+    advice = "; `raftalloc price delete NAME --effective DATE` removes the other price of that date"
+    costs.check_totals(result.prices.token_prices, advice)
     result.day_instants_ms = sorted(day.instants)
     return result
 

@@ -144,6 +144,16 @@ def test_a_file_restores_a_total_and_the_part_that_follows_it(drift):
     assert edit(restored, file, NOW_MS + 20, from_file=True) == restored
 
 
+def test_a_total_and_its_part_cannot_share_a_date():
+    """Such a list could be neither exported nor compared with a file."""
+    total, part = {"llm": {"tokens": 5}}, {"llm": {"input_tokens": 1}}
+    stored = edit(NO_PRICES, prices(total, WEEK_MS))
+    with pytest.raises(InvalidRequest, match="price delete NAME --effective DATE"):
+        edit(stored, prices(part, WEEK_MS))
+    corrected = edit(delete(stored, total, NOW_MS, WEEK_MS), prices(part, WEEK_MS))
+    assert history(corrected) == [(WEEK_MS, 1)]
+
+
 def test_zones_form_a_history():
     stored = edit(NO_PRICES, timezone="Asia/Tokyo")
     stored = edit(stored, now_ms=NOW_MS + 9, timezone="Europe/Berlin", effective_ms=NOW_MS + 20)
