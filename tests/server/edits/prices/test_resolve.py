@@ -188,6 +188,13 @@ def test_an_import_by_the_previous_release_keeps_the_names_of_a_model():
     assert of_model(stored, NOW_MS + 20, "m-2027").own == ("input_tokens",)
 
 
+def test_an_import_ends_a_flat_price_that_the_list_has_dropped():
+    stored = run_import(NO_PRICES, {"m": {"input_tokens": 4, "cache_read_tokens": 1}}, NOW_MS)
+    stored = run_import(stored, {"m": {"input_tokens": 4}}, NOW_MS + 10)
+    assert "cache_read_tokens" in of_model(stored, NOW_MS + 9).stated
+    assert "cache_read_tokens" not in of_model(stored, NOW_MS + 10).stated
+
+
 def test_deleting_an_own_price_returns_to_the_latest_list_price():
     stored = run_import(NO_PRICES, {"m": {"input_tokens": 1}}, NOW_MS)
     own = {"llm": {"m": {"input_tokens": 9}}}
