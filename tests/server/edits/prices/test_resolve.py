@@ -144,6 +144,16 @@ def test_a_file_restores_a_total_and_the_part_that_follows_it(drift):
     assert edit(restored, file, NOW_MS + 20, from_file=True) == restored
 
 
+def test_a_total_and_its_part_cannot_share_a_date():
+    """Such a list could be neither exported nor compared with a file."""
+    total, part = {"llm": {"tokens": 5}}, {"llm": {"input_tokens": 1}}
+    stored = edit(NO_PRICES, prices(total, WEEK_MS))
+    with pytest.raises(InvalidRequest, match="price delete NAME --effective DATE"):
+        edit(stored, prices(part, WEEK_MS))
+    corrected = edit(delete(stored, total, NOW_MS, WEEK_MS), prices(part, WEEK_MS))
+    assert history(corrected) == [(WEEK_MS, 1)]
+
+
 def test_zones_form_a_history():
     stored = edit(NO_PRICES, timezone="Asia/Tokyo")
     stored = edit(stored, now_ms=NOW_MS + 9, timezone="Europe/Berlin", effective_ms=NOW_MS + 20)
@@ -161,6 +171,28 @@ def test_an_import_by_name_takes_over_from_the_operators_prices_from_now():
     assert (after.source, after.own) == ("openai", ())
     assert after.stated == {"input_tokens": 10**6, "output_tokens": 2 * 10**6}
     assert run_import(stored, listed, NOW_MS + WEEK_MS, lenders={"m": "m"}) == stored
+
+
+def test_an_export_by_the_previous_release_does_not_make_a_deleted_price_free():
+    own = {"llm": {"m": {"input_tokens": 9}}}
+    stored = delete(first(prices(own)), own, NOW_MS)
+    exported = prices(own) + prices({"llm": {"m": {"input_tokens": 0}}}, NOW_MS)
+    assert edit(stored, exported, NOW_MS + 5, from_file=True) == stored
+
+
+def test_an_import_by_the_previous_release_keeps_the_names_of_a_model():
+    listed = {"m": {"input_tokens": 1}}
+    stored = run_import(NO_PRICES, listed, NOW_MS, patterns={"m": "^m"})
+    stored = edit(stored, prices({"llm": {"m": {"input_tokens": 9}}}), NOW_MS + 10)
+    stored = run_import(stored, listed, NOW_MS + 20)
+    assert of_model(stored, NOW_MS + 20, "m-2027").own == ("input_tokens",)
+
+
+def test_an_import_ends_a_flat_price_that_the_list_has_dropped():
+    stored = run_import(NO_PRICES, {"m": {"input_tokens": 4, "cache_read_tokens": 1}}, NOW_MS)
+    stored = run_import(stored, {"m": {"input_tokens": 4}}, NOW_MS + 10)
+    assert "cache_read_tokens" in of_model(stored, NOW_MS + 9).stated
+    assert "cache_read_tokens" not in of_model(stored, NOW_MS + 10).stated
 
 
 def test_deleting_an_own_price_returns_to_the_latest_list_price():
