@@ -6,8 +6,11 @@ from fractions import Fraction
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftalloc.api.v1 import analytics_pb2, ledger_pb2, quotas_pb2
+from raftalloc.core.model.accounting.costs import Price
+from raftalloc.core.model.accounting.price_history import Entry, all_entries, in_force
+from raftalloc.server.convert.costs import parse_stored_prices
 from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, ROLLING, UNIT, team_of
-from tools.money.prices import RESOURCES
+from tools.money.prices import LIST, NAMES, RESOURCES, Key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -76,6 +79,20 @@ class Checks:
                 raise Mismatch(f"{budget} renews at {shown.ends_ms}")
             least, most = ledger.spent_range(budget, shown.ends_ms)
             _compare(f"{budget}", shown.spent_unit_s * NANO, least, self._tolerance, most)
+
+    def price_list(self, response: analytics_pb2.GetPricesResponse) -> None:
+        """Check the prices of now and of the far future, which no usage may show for a while."""
+        entries = all_entries(parse_stored_prices(response))
+        for at_ms in (response.now_ms, NEVER):
+            found = {_key(each): each.picos * PICO for each in in_force(entries, at_ms).values()}
+            expected = {
+                key: each.amount for key, each in self._ledger.prices.current(at_ms).items()
+            }
+            for key in sorted(found.keys() | expected.keys()):
+                if key[0] not in (LIST, NAMES) and found.get(key) != expected.get(key):
+                    raise Mismatch(
+                        f"{key} costs {found.get(key)} at {at_ms}, not {expected.get(key)}"
+                    )
 
     def admissions(self, before: Mapping[int, Job], incomplete: Budget | None) -> None:
         """Check the work admitted since `before`, except against a budget that lacks its earlier spending."""
@@ -171,6 +188,12 @@ class Checks:
         micros = {each.group: each.micros for each in report.costs if each.account == "used"}
         for team in sorted(costs.keys() | micros.keys()):
             _compare(f"micros of team {team}", micros.get(team, 0), costs[team] * 10**6, 0.5)
+
+
+def _key(entry: Entry) -> Key:
+    if isinstance(entry, Price):
+        return entry.kind, entry.node_class, False
+    return entry.dimension, entry.model, bool(entry.source)
 
 
 def compare_bills(before: Bills, after: Bills) -> None:

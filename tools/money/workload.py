@@ -421,6 +421,7 @@ class Workload:
         self._has_moved_months |= is_correction and bool(step.edit.zone)
         await self._observe()
         await self._advance_to(stored.now_ms + 1)
+        checks.price_list(await self._read_prices())
         if step.is_file:
             await self._send(step._replace(edit=Edit(), is_export=True), await self._read_prices())
         if bills:
