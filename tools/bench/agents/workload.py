@@ -39,7 +39,7 @@ class Tally:
 async def hold(manager: ResourceManager, name: str, tally: Tally) -> None:
     """Hold one allocation and do nothing."""
     started = time.perf_counter()
-    async with manager.acquire(cpu=1, agent_id=name, wait=WAIT_SECONDS) as allocation:
+    async with manager.acquire(cpu=1, agent_id=name, wait=WAIT_SECONDS, local=False) as allocation:
         tally.grant_seconds.append(time.perf_counter() - started)
         # Not a `wait_` method, which would check the connection more often than an idle holder does.
         is_lost = asyncio.Event()
@@ -68,7 +68,9 @@ async def work(manager: ResourceManager, name: str, tally: Tally) -> None:
     limiter = manager.rate_limiter(LIMIT, agent_id=name)
     while True:
         started = time.perf_counter()
-        async with manager.acquire(cpu=1, agent_id=name, wait=WAIT_SECONDS) as allocation:
+        async with manager.acquire(
+            cpu=1, agent_id=name, wait=WAIT_SECONDS, local=False
+        ) as allocation:
             tally.grant_seconds.append(time.perf_counter() - started)
             for _ in range(CALLS_PER_GRANT):
                 async with limiter.acquire(tokens=TOKENS_ESTIMATED, timeout=WAIT_SECONDS) as permit:

@@ -197,6 +197,7 @@ async def _observe(
         agent_id="t1_lease",
         priority="CRITICAL",
         lease_ttl=SHORT_LEASE_SECONDS,
+        local=False,
     ) as short_lease:
         shed_before = await asyncio.to_thread(read_metric, running, _SHED_CALLS)
         before = await read_counters()
@@ -256,7 +257,9 @@ async def probe_critical(manager: ResourceManager, seconds: float, interval: flo
     latencies = []
     end = time.perf_counter() + seconds
     while (started := time.perf_counter()) < end:
-        async with manager.acquire(memory="1MiB", agent_id="t1_probe", priority="CRITICAL"):
+        async with manager.acquire(
+            memory="1MiB", agent_id="t1_probe", priority="CRITICAL", local=False
+        ):
             latencies.append(time.perf_counter() - started)
         await asyncio.sleep(interval)
     return latencies
