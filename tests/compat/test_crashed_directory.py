@@ -60,4 +60,5 @@ def test_grants_that_are_only_in_the_raft_log_are_decided_as_before(fixture, tmp
     assert new["fencing_token"] > max(each["fencing_token"] for each in kept)
     recovered = re.findall(r"recovered .* index=(\d+)", capfd.readouterr().err)
     assert len(recovered) == len(cluster.replica_ids)
-    assert max(map(int, recovered)) <= expected["stored_index"]
+    logged = [each["index"] for each in kept if each["agent_id"] != "stored_1"]
+    assert max(map(int, recovered)) < min(logged), "the event store already had a grant"

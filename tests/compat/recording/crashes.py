@@ -96,7 +96,6 @@ def record_crash(directory, size, output):
         for process in processes:
             for child in process.children():
                 child.suspend()
-        stored_index = cluster.online("allocation list")["index"]
         for command in LOGGED_STEPS:
             cluster.online(command)
         results = {query: cluster.online(query) for query in QUERIES}
@@ -108,7 +107,7 @@ def record_crash(directory, size, output):
         "LOG*", "LOCK", "lock", "ballast", ".gitignore", "snapshots", "rollups"
     )
     shutil.copytree(directory / "data", output / "data", ignore=omitted)
-    expected = {"stored_index": stored_index, "queries": results}
+    expected = {"queries": results}
     (output / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
