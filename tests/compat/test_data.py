@@ -1,11 +1,14 @@
 """Encrypted data, rollups and audit files written by each release from 0.2.0 open without loss."""
 
+import asyncio
 import json
 import shutil
 from pathlib import Path
 
 import pytest
 
+from raftalloc import Client
+from raftalloc.cli.output import to_json
 from raftalloc.core.state.root import RULES_VERSION
 from tests.compat.deployment import Deployment
 from tests.compat.recording.data import KEY, KEY_OPTION, KEY_VARIABLE, SETTINGS, finished_usage
@@ -42,9 +45,16 @@ def deployment(release, tmp_path, free_ports, monkeypatch):
     return Deployment(tmp_path, free_ports(3), settings=SETTINGS)
 
 
+async def read_stored_prices(deployment):
+    async with Client([deployment.endpoint], timeout=60) as client:
+        return to_json((await client.analytics.get_prices()).prices)
+
+
 def assert_complete_and_upgraded(deployment, release, *, is_restored=False):
     expected = load_expected(release)
     results = {query: deployment.online(query) for query in expected["queries"]}
+    # The listing now shows an import as one entry, so compare the stored rows.
+    results["price list"] = asyncio.run(read_stored_prices(deployment))
     if is_restored:
         # The history lacks the time between the backup and the restore.
         (lost,) = results[HISTORY]["lost"]
