@@ -69,10 +69,10 @@ def dated_price_corrects_the_bill(manager):
     return {"bill": bill(manager), "budget": spent(manager)}
 
 
-@gives([0, 1_580_511_600_000], embedded=True)
+@gives([1_546_300_800_000, 1_580_511_600_000], embedded=True)
 def date_with_a_zone_outlasts_a_change_of_the_billing_zone(manager):
     """The second price starts on 2020-01-31 at 23:00 UTC."""
-    set_price(manager, 2)
+    set_price(manager, 2, effective="2019-01-01T00:00:00Z")
     set_price(manager, 3, effective="2020-02-01 00:00 Europe/Berlin")
     manager.update_prices(timezone="Asia/Tokyo")
     return sorted(price.effective_ms for price in manager.get_prices().token_rates)
@@ -98,13 +98,13 @@ def dated_currency_relabels_the_bill(manager):
 def removed_price_keeps_its_bill(manager):
     set_price(manager, 2)
     use_a_million(manager)
-    manager.set_prices({"cpu": 0.05})
+    manager.set_prices({"disk": 0.05})
     return bill(manager)
 
 
 @gives(0, embedded=True, heavy=True)
 def late_price_leaves_the_past(manager):
-    manager.update_prices({"cpu": 1})
+    manager.update_prices({"disk": 1})
     use_a_million(manager)
     set_price(manager, 2)
     return bill(manager)
