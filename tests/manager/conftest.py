@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import os
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected
@@ -40,7 +41,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 
 @pytest.fixture
 def cluster(shared_cluster: LocalCluster) -> LocalCluster:
-    """The shared cluster, without the requests and allocations that earlier tests left on it."""
+    """The shared cluster, without the requests, allocations and local nodes that earlier tests left."""
 
     async def clear() -> None:
         waiting = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_WAITING)
@@ -62,6 +63,12 @@ def cluster(shared_cluster: LocalCluster) -> LocalCluster:
                             agent_id=found[0].agent_id,
                             fencing_token=found[0].fencing_token,
                         )
+                    )
+            # A node for this machine would confine later requests to itself.
+            for node in [each async for each in client.fleet.list_all_nodes()]:
+                if node.attributes.get("hostname") == os.uname().nodename:
+                    await client.fleet.remove_node(
+                        fleet_pb2.RemoveNodeRequest(node_id=node.node_id)
                     )
 
     asyncio.run(asyncio.wait_for(clear(), WAIT_TIMEOUT_S))
