@@ -39,9 +39,9 @@ def on_loop():
         yield lambda work: asyncio.run_coroutine_threadsafe(work, loop).result(WAIT_TIMEOUT_S)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory, on_loop):
-    cluster = LocalCluster.create(tmp_path_factory.mktemp("cluster"), replicas=1, any_ports=True)
+@contextlib.contextmanager
+def running_cluster(directory, on_loop):
+    cluster = LocalCluster.create(directory, replicas=1, any_ports=True)
     try:
         cluster.start()
         on_loop(cluster.wait_leader())
@@ -50,11 +50,19 @@ def cluster(tmp_path_factory, on_loop):
         on_loop(cluster.stop())
 
 
+def manager_of(cluster):
+    return SyncResourceManager(endpoints=cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, on_loop):
+    with running_cluster(tmp_path_factory.mktemp("cluster"), on_loop) as cluster:
+        yield cluster
+
+
 @pytest.fixture(scope="module")
 def manager(cluster):
-    with SyncResourceManager(
-        endpoints=cluster.endpoints, tls=cluster.tls, timeout=WAIT_TIMEOUT_S
-    ) as manager:
+    with manager_of(cluster) as manager:
         yield manager
 
 

@@ -11,6 +11,7 @@ from raftalloc.client.throttle.pricing.list_prices import list_prices
 from raftalloc.client.throttle.pricing.loader import loader
 from raftalloc.runtime.system import SystemClock
 from tests.integrations.llm.support import create, eventually
+from tests.integrations.proxy.conftest import manager_of, running_cluster
 from tests.integrations.proxy.routes import ROUTES, SDK_ROUTES
 from tools.support.mock_provider.replies import json_reply, stream_reply
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -29,6 +30,19 @@ SHARES = [
     pytest.param(slice(0, None, 40), id="sample"),
     *(pytest.param(slice(n, None, 4), id=f"quarter{n}", marks=pytest.mark.heavy) for n in range(4)),
 ]
+
+
+@pytest.fixture
+def cluster(tmp_path, on_loop):
+    """A cluster for one test, because every bill would read the price history of the earlier ones."""
+    with running_cluster(tmp_path / "cluster", on_loop) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def manager(cluster):
+    with manager_of(cluster) as manager:
+        yield manager
 
 
 def test_long_prompt_costs_the_same_by_every_route(routes):

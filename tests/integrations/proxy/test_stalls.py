@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx2
 import pytest
 
+from raftalloc.api.v1.analytics_pb2 import EditPricesRequest, PricePatch
 from raftalloc.integrations.llm import rate_limited
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, eventually
 from tools.support.waiting import WAIT_TIMEOUT_S
@@ -61,6 +62,8 @@ def test_a_call_that_cannot_wait_for_its_pricing_may_be_retried(call, outage):
 
 
 def test_the_first_calls_after_an_import_are_priced(call, team, manager):
+    end_import = EditPricesRequest(patch=PricePatch(delete_imported=True))
+    manager.run(manager.client.analytics.edit_prices(end_import))
     flat = {"input_tokens": 3, "output_tokens": 15}
     manager.set_prices({}, token_rates={team.name: {"other": flat}}, currency="USD")
     assert "UNPRICED_MODEL" in call("same").text
