@@ -3,13 +3,11 @@
 import json
 from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from raftalloc.api.v1 import audit_pb2
 from raftalloc.values.text import csv_cell
 from raftalloc.values.times import iso_time
-
-if TYPE_CHECKING:
-    from raftalloc.api.v1 import audit_pb2
 
 _TEXT_FIELDS: Final = ("principal", "action", "event", "kind", "name", "outcome", "summary")
 CSV_COLUMNS: Final = ("index", "sequence", "time", *_TEXT_FIELDS, "value", "previous")

@@ -5,20 +5,20 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+from raftalloc.api.gpu_cards import GpuCard
 from raftalloc.client.handles.allocation import already_released
 from raftalloc.client.handles.tracking import Move
 from raftalloc.client.model.requests import Priority
+from raftalloc.client.model.reservations import Occurrence
+from raftalloc.client.model.results import Refusal
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.errors import RaftallocError
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import Duration
 
 if TYPE_CHECKING:
-    from raftalloc.api.gpu_cards import GpuCard
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
-    from raftalloc.client.model.reservations import Occurrence
-    from raftalloc.client.model.results import Refusal
 
 
 class BlockingManager(Protocol):

@@ -55,7 +55,7 @@ AGENT_TYPES = ("vision", "speech", *LATE_QUOTAS)
 PERIODS = (("day", 0), ("day", 0), ("week", 0), ("month", 0))
 WINDOWS = ((ROLLING, 12 * HOUR_MS), (ROLLING, 2 * DAY_MS))
 CARRIED_NANOS = dict(zip(TOKENS, (3_100, 7_300, 290, 4_100, 5_900), strict=True))
-"""What a token costs by a call's own account. No flat list price equals it, as for a higher tier."""
+"""The cost per token that calls report. It differs from every flat list price, as a higher tier does."""
 BUDGETS_MAX = 6
 POLL_SECONDS = 0.002
 

@@ -2,21 +2,18 @@
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
+from raftalloc.client.client import Client
+from raftalloc.client.handles.rollback import Rollbacks
 from raftalloc.client.model.requests import Priority, check_int
 from raftalloc.client.model.reservations import Occurrence
+from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.receipts import Receipt
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.numbers import parse_number
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
-
-if TYPE_CHECKING:
-    from raftalloc.client.client import Client
-    from raftalloc.client.handles.rollback import Rollbacks
-    from raftalloc.client.model.results import Refusal
 
 
 async def find_id(client: Client, reference: int | str) -> int:

@@ -13,7 +13,9 @@ each with a different period.
 
 import os
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
@@ -42,8 +44,6 @@ from raftalloc.values.text import to_text
 from raftalloc.values.times import HOUR_MS, exact_ms, to_datetime, to_period_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from datetime import datetime
     from fractions import Fraction
 
 Budget = quotas_pb2.Budget

@@ -11,7 +11,7 @@ from raftalloc.core.model.quotas.periods import TOKENS
 
 type Entry = Price | TokenPrice
 type Key = tuple[str, ...]
-"""What an entry prices. A key has at most one entry for each time."""
+"""Identifies the priced item. A key has at most one entry for each time."""
 
 _IMPORTED: Final = "imported"
 
