@@ -134,19 +134,20 @@ list_processes() {
 }
 
 # Add the descendants to hold_family, and drop the processes that have ended.
+# Parents come first, or one that waits for its child could exit before it gets its own signal.
 update_family() {
     hold_family=$(list_processes | awk -v known="$hold_job $hold_family" '
         $4 !~ /^Z/ { parent[$1] = $2 }
         END {
             for (pid in parent) {
+                depth = is_member = 0
                 for (each = pid; each in parent && each != parent[each]; each = parent[each]) {
-                    if (index(" " known " ", " " each " ")) {
-                        printf "%s ", pid
-                        break
-                    }
+                    depth++
+                    if (index(" " known " ", " " each " ")) is_member = 1
                 }
+                if (is_member) print depth, pid
             }
-        }')
+        }' | sort -n | awk '{ printf "%s ", $2 }')
 }
 
 # A child can lose its parent between two updates. On Linux, its environment still names the grant.
