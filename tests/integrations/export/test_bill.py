@@ -16,7 +16,7 @@ from yarl import URL
 from raftalloc import ResourceManager
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.client.client import Client
-from raftalloc.client.model.prices import build_price_list
+from raftalloc.client.model.prices import build_price_list, to_price_patch
 from raftalloc.integrations.proxy.accounts import Accounts
 from raftalloc.integrations.proxy.gateway import Gateway
 from raftalloc.integrations.proxy.server import ProxyServer
@@ -40,6 +40,7 @@ from tools.support.mock_provider.server import MockProvider
 from tools.support.waiting import STALLED_S
 
 MODELS = ("mock", "mock-mini")
+LAST_WEEK_MS = ShiftedClock(-7 * 24).wall_ms()
 
 
 @asynccontextmanager
@@ -139,10 +140,17 @@ def test_a_month_of_calls_has_one_bill(run, tmp_path, postgres, free_ports):
     assert sum(count for *_, count, _ in rows) == billed
 
 
-def test_an_older_export_gains_its_cost_history_and_follows_a_new_price(run, tmp_path, postgres):
+async def correct_price(client, rate):
+    """Set the price of a core, from before all usage."""
+    prices = build_price_list({"cpu": rate}, {}, "USD", effective_ms=LAST_WEEK_MS)
+    await client.analytics.edit_prices(
+        analytics_pb2.EditPricesRequest(patch=to_price_patch(prices))
+    )
+
+
+def test_an_older_export_gains_its_cost_history_and_follows_a_correction(run, tmp_path, postgres):
     async def export_at(client, rate):
-        prices = build_price_list({"cpu": rate}, {}, "USD")
-        await client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+        await correct_price(client, rate)
         await export(postgres_exporter(client, postgres))
         return float(postgres.value("SELECT sum(cost) FROM cost_resources"))
 
@@ -164,8 +172,7 @@ def test_an_older_export_gains_its_cost_history_and_follows_a_new_price(run, tmp
 def test_a_price_correction_marks_the_rows_from_before_a_restore(run, tmp_path, postgres):
     async def export_at(directory, rate, hours_later):
         async with replica(directory, hours_later=hours_later) as client:
-            prices = build_price_list({"cpu": rate}, {}, "USD")
-            await client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+            await correct_price(client, rate)
             await register(client)
             await allocate(client)
             await export(postgres_exporter(client, postgres))
