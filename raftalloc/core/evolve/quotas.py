@@ -68,10 +68,10 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
     if sources or quotas.nominal_shares:
         update_nominal_shares(state, [row, *sources])
     if event.implicit:
-        sync_budgets(state, row)
+        sync_budgets(state, row, old_ancestors)
     else:
         with spending.sparing_open_ended_work(state, event.name):
-            sync_budgets(state, row)
+            sync_budgets(state, row, old_ancestors)
             spending.recount(state, _rows_to_recount(state, row, old_ancestors, old_spec))
     if quotas.agent_usage.active != had_agent_limits:
         on_agent_limits_toggled(state)
@@ -281,7 +281,7 @@ def apply_budget_event(state: State, event: BudgetReached | BudgetRenewed) -> No
         invalidation.wake_all(state)
 
 
-def sync_budgets(state: State, row: int) -> None:
+def sync_budgets(state: State, row: int, old_ancestors: Iterable[int] = ()) -> None:
     """Update accounts and spending rates after a quota is changed, moved or deleted."""
     budgets = state.budgets
     spec = state.quotas.specs.get(row, NO_QUOTA_SPEC)
@@ -290,8 +290,14 @@ def sync_budgets(state: State, row: int) -> None:
         invalidation.on_budgets_set(state)
     if bool(budgets.workflows) != state.queue.buckets.per_workflow:
         rebuild_buckets(state)
-    for other in work.counted(budgets.by_row, 3):
+    # Accruing changes stored fields, so the first change at any time still accrues every account.
+    if state.caches.budgets_accrued_ms == state.now_ms:
+        rows: Iterable[int] = (*old_ancestors, *state.quotas.chain(row))
+    else:
+        rows = budgets.by_row
+    for other in work.counted(rows, 3):
         budgets.update_rates(other, state.quotas.used.item, state.now_ms)
+    state.caches.budgets_accrued_ms = state.now_ms
 
 
 def update_budget_rates(state: State, row: int) -> None:
