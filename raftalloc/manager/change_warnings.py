@@ -12,7 +12,10 @@ from raftalloc.client.client import call_timeout
 from raftalloc.client.model.rate_limits import covers_everyone
 from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.rejections import UNKNOWN_RATE_LIMIT
-from raftalloc.core.model.throttling.throttle import describe_allow_list, suggest_shared_limit
+from raftalloc.core.model.throttling.throttle import (
+    describe_lost_shared_limit,
+    suggest_shared_limit,
+)
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -23,42 +26,24 @@ if TYPE_CHECKING:
     Quotas = Mapping[str, quotas_pb2.QuotaUsage]
 
 
-async def check_limits(client: Client, name: str) -> list[str]:
-    """Return a warning if a provider's limits do not cover every team."""
+async def check_deleted_limit(
+    client: Client, request: throttle_pb2.DeleteLimitRequest
+) -> list[str]:
+    """Return a warning if a deleted limit was all that admitted its callers."""
+    name, quota, agent_id = request.name, request.quota, request.agent_id
     try:
-        return await check_coverage(client, name, await read_limits(client, name))
+        if not covers_everyone(throttle_pb2.RateLimit(quota=quota, agent_id=agent_id)):
+            return await _check_admission(client, name, quota, agent_id)
+        is_covered = any(map(covers_everyone, await read_limits(client, name)))
     except RaftallocError:
         return []
+    return [] if is_covered else [describe_lost_shared_limit(name)]
 
 
 async def read_limits(client: Client, name: str = "") -> list[throttle_pb2.RateLimit]:
     """Return the visible limits that admit callers, of one provider or all."""
     listed = await client.throttle.list_limits(throttle_pb2.ListLimitsRequest(name=name))
     return [each.limit for each in listed.limits if each.limit.rates or each.limit.concurrency]
-
-
-async def check_coverage(
-    client: Client, name: str, limits: list[throttle_pb2.RateLimit]
-) -> list[str]:
-    """Like `check_limits`, for the result of `read_limits`."""
-    if limits:
-        return [] if any(map(covers_everyone, limits)) else [describe_allow_list(name)]
-    if await _is_scoped(client):
-        problem = f"no limit of {name} covers your teams now"
-        return [
-            f"{problem}, so it admits them only with a budget, and while no one else has a limit"
-        ]
-    return [f"{name} now refuses every team without a budget; {suggest_shared_limit(name)}"]
-
-
-async def _is_scoped(client: Client) -> bool:
-    """Return whether other teams' limits are hidden from the caller."""
-    try:
-        grants = (await client.access.who_am_i()).grants
-    except RaftallocError:
-        return False
-    bindings = [each.binding for each in grants if "view" in each.permissions]
-    return bool(bindings) and all(each.quota or each.pool for each in bindings)
 
 
 async def read_quotas(client: Client) -> Quotas:
@@ -81,7 +66,7 @@ async def check_budgets(client: Client, before: Quotas, after: Quotas) -> list[s
         removed = _call_kinds(before[quota].allowance) - _call_kinds(after[quota].allowance)
         with contextlib.suppress(RaftallocError):
             for provider in await _covered_providers(client, quota, removed, deadline):
-                warnings += await _check_admission(client, quota, provider)
+                warnings += await _check_admission(client, provider, quota)
     return warnings
 
 
@@ -122,7 +107,7 @@ def _call_kinds(allowance: quotas_pb2.Allowance) -> set[str]:
 async def _covered_providers(
     client: Client, quota: str, kinds: set[str], deadline: float
 ) -> list[str]:
-    """Return the providers without any limit, for which budgets of these kinds admitted a quota."""
+    """Return the providers without a shared limit, for which budgets of these kinds admitted a quota."""
     if not kinds:
         return []
     providers = {kind.partition(".")[2] for kind in kinds}
@@ -132,16 +117,20 @@ async def _covered_providers(
         async with _try_until(deadline):  # A budget of tokens needs no prices.
             report = await client.analytics.cost(analytics_pb2.CostRequest(quota=quota))
             providers.update(each.provider for each in report.api_usage)
-    limited = {each.name for each in await read_limits(client)}
+    limited = {each.name for each in await read_limits(client) if covers_everyone(each)}
     return sorted(providers - limited - {""})
 
 
-async def _check_admission(client: Client, quota: str, provider: str) -> list[str]:
-    caller = throttle_pb2.ThrottleCaller(name=provider, agent_type=quota)
+async def _check_admission(
+    client: Client, provider: str, quota: str, agent_id: str = ""
+) -> list[str]:
+    caller = throttle_pb2.ThrottleCaller(name=provider, agent_type=quota, agent_id=agent_id)
     try:
         await client.throttle.explain_throttle(throttle_pb2.ExplainThrottleRequest(caller=caller))
     except Rejected as error:
         if error.code == UNKNOWN_RATE_LIMIT:
-            problem = f"{provider} now refuses {quota}, because no limit or budget covers it"
+            problem = (
+                f"{provider} now refuses {quota or agent_id}, because no limit or budget covers it"
+            )
             return [f"{problem}; {suggest_shared_limit(provider)}"]
     return []

@@ -1,7 +1,6 @@
 """The rate limit methods of `ResourceManager`. See docs/guides/llm.md."""
 
 import logging
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import throttle_pb2
@@ -13,14 +12,12 @@ from raftalloc.client.model.rate_limits import (
     RateLimit,
     Rates,
     check_limit_key,
-    covers_everyone,
     parse_limit_edit,
     pattern_warnings,
 )
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import RateLimiter
 from raftalloc.client.throttle.registry import Identity
-from raftalloc.errors import RaftallocError
 from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
@@ -153,14 +150,6 @@ class RateLimitMixin(ManagerBase):
         self._connect().refresh_limiters(name)
         for warning in pattern_warnings(key):
             _log.warning("%s", warning)
-        if covers_everyone(key):
-            self._known_limits.pop(name, None)
-            return RateLimit.of(response.status)
-        known = self._known_limits.setdefault(name, set())
-        is_first = not known  # Further limits shut no one else out.
-        known.add((quota, agent_id, each_agent))
-        if is_first:
-            await self._warn_if_teams_are_refused(name)
         return RateLimit.of(response.status)
 
     async def get_rate_limit(
@@ -182,7 +171,7 @@ class RateLimitMixin(ManagerBase):
     async def delete_rate_limit(
         self, name: str, *, quota: str = "", agent_id: str = "", each_agent: bool = False
     ) -> None:
-        """Delete one limit. Waiting calls that are left without any limit raise `Rejected`.
+        """Delete one limit. Waiting calls that are left without a limit or a budget raise `Rejected`.
 
         Raises:
             Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
@@ -192,21 +181,10 @@ class RateLimitMixin(ManagerBase):
         )
         await self._client.throttle.delete_limit(request)
         self._connect().refresh_limiters(name)
-        known = self._known_limits.get(name, set())
-        known.discard((quota, agent_id, each_agent))
-        if not known or covers_everyone(throttle_pb2.RateLimit(quota=quota, agent_id=agent_id)):
-            await self._warn_if_teams_are_refused(name)
+        from raftalloc.manager.change_warnings import check_deleted_limit  # Slow to import.
 
-    async def _warn_if_teams_are_refused(self, name: str) -> None:
-        from raftalloc.manager.change_warnings import check_coverage, read_limits  # Slow to import.
-
-        with suppress(RaftallocError):  # The change itself has succeeded.
-            limits = await read_limits(self._client, name)
-            self._known_limits[name] = {
-                (each.quota, each.agent_id, each.each_agent) for each in limits
-            }
-            for warning in await check_coverage(self._client, name, limits):
-                _log.warning("%s", warning)
+        for warning in await check_deleted_limit(self._client, request):
+            _log.warning("%s", warning)
 
     async def resume_provider(self, name: str, *, quota: str = "") -> None:
         """Clear a provider's billing block and pause, close its breaker and restore its rate.

@@ -142,7 +142,7 @@ class ThrottleServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteLimit(self, request, context):
-        """Deletes one limit. A waiter with no limit left fails with UNKNOWN_RATE_LIMIT.
+        """Deletes one limit. A waiter with no limit or budget left fails with UNKNOWN_RATE_LIMIT.
 
         Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT).
         """

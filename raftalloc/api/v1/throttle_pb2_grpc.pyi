@@ -59,7 +59,7 @@ class ThrottleStub:
     ListLimits: _grpc.UnaryUnaryMultiCallable[_throttle_pb2.ListLimitsRequest, _throttle_pb2.ListLimitsResponse]
     """Lists limits by name. Each provider-wide limit precedes the narrower ones."""
     DeleteLimit: _grpc.UnaryUnaryMultiCallable[_throttle_pb2.DeleteLimitRequest, _throttle_pb2.DeleteLimitResponse]
-    """Deletes one limit. A waiter with no limit left fails with UNKNOWN_RATE_LIMIT.
+    """Deletes one limit. A waiter with no limit or budget left fails with UNKNOWN_RATE_LIMIT.
 
     Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT).
     """
@@ -131,7 +131,7 @@ class ThrottleAsyncStub(ThrottleStub):
     ListLimits: _aio.UnaryUnaryMultiCallable[_throttle_pb2.ListLimitsRequest, _throttle_pb2.ListLimitsResponse]  # type: ignore[assignment]
     """Lists limits by name. Each provider-wide limit precedes the narrower ones."""
     DeleteLimit: _aio.UnaryUnaryMultiCallable[_throttle_pb2.DeleteLimitRequest, _throttle_pb2.DeleteLimitResponse]  # type: ignore[assignment]
-    """Deletes one limit. A waiter with no limit left fails with UNKNOWN_RATE_LIMIT.
+    """Deletes one limit. A waiter with no limit or budget left fails with UNKNOWN_RATE_LIMIT.
 
     Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT).
     """
@@ -230,7 +230,7 @@ class ThrottleServicer(metaclass=_abc_1.ABCMeta):
         request: _throttle_pb2.DeleteLimitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_throttle_pb2.DeleteLimitResponse, _abc.Awaitable[_throttle_pb2.DeleteLimitResponse]]:
-        """Deletes one limit. A waiter with no limit left fails with UNKNOWN_RATE_LIMIT.
+        """Deletes one limit. A waiter with no limit or budget left fails with UNKNOWN_RATE_LIMIT.
 
         Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT).
         """

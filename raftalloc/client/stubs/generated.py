@@ -1506,7 +1506,7 @@ class ThrottleService(Service):
         *,
         timeout: float | None = None,
     ) -> throttle_pb2.DeleteLimitResponse:
-        """Deletes one limit. A waiter with no limit left fails with UNKNOWN_RATE_LIMIT.
+        """Deletes one limit. A waiter with no limit or budget left fails with UNKNOWN_RATE_LIMIT.
 
         Errors: NOT_FOUND (UNKNOWN_RATE_LIMIT).
         """

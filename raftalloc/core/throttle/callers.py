@@ -158,7 +158,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     if routes:
         *others, route = routes
         return replace(route, alternatives=tuple(others)) if others else route
-    if not provider.configured:  # The type that was meant may need no limit.
+    if not _is_closed_by_limits(state, provider):  # The type that was meant may need no limit.
         if escape.cost:
             return escape.cost_rejection()
         if escape.limit_tokens or escape.all_tokens:
@@ -207,13 +207,18 @@ def _allocation_scopes(state: State, allocation_id: int, configured: list[str]) 
 
 
 def _has_only_budget(state: State, provider: Provider, caller: Caller, principal: str) -> bool:
-    """Return whether a budget covers the caller. A provider with limits for others stays closed to it."""
+    """Return whether a budget admits a caller that no limit covers."""
     if not (state.rules.budget_only_calls and state.budgets.by_row and provider.name):
         return False
-    if provider.configured:
+    if _is_closed_by_limits(state, provider):
         return False
     payer = (provider.name, principal, caller.model, caller.agent_type, caller.workflow_id, False)
     return bool(find_tariffs(state, payer))
+
+
+def _is_closed_by_limits(state: State, provider: Provider) -> bool:
+    """Return whether a provider admits only the callers that its limits cover, as under older rules."""
+    return bool(provider.configured) and not state.rules.independent_limits
 
 
 def recorded_route(provider: Provider, record: RateDrawn) -> Route:

@@ -25,7 +25,7 @@ from raftalloc.core.model.quantities import base_kind, unit_scale
 from raftalloc.core.model.throttling.throttle import (
     AdaptivePolicy,
     BreakerPolicy,
-    describe_allow_list,
+    describe_lost_shared_limit,
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.throttle_requests import api_limit_names, parse_set_limit
@@ -103,8 +103,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
                     result.pop(name, None)
         for provider in context.result["providers"].values():
             context.notes += _describe_excess(provider.request, result)
-        closed = _allow_lists(result) - _allow_lists(current)
-        context.notes += map(describe_allow_list, sorted(closed))
+        lost = _with_shared_limit(current) - _with_shared_limit(result)
+        context.notes += map(describe_lost_shared_limit, sorted(lost))
         return result
 
     def may_prune(self, entry: Entry[RateLimit], context: Context, /) -> bool:
@@ -141,10 +141,9 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         )
 
 
-def _allow_lists(entries: Entries[RateLimit]) -> set[str]:
-    """Return the providers whose limits cover only some callers."""
-    limits = [entry.request for entry in entries.values()]
-    return {each.name for each in limits} - {each.name for each in limits if covers_everyone(each)}
+def _with_shared_limit(entries: Entries[RateLimit]) -> set[str]:
+    """Return the providers that have a limit for all callers."""
+    return {each.request.name for each in entries.values() if covers_everyone(each.request)}
 
 
 def _describe_excess(provider: RegisterNodeRequest, limits: Entries[RateLimit]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from raftalloc import RateLimited, Rejected
 from tests.compat.programs.support import gives, poll, spent, try_acquire, use_tokens
 
 GPU = {"gpu": 1, "agent_type": "lab", "agent_id": "lab_1"}
@@ -67,3 +68,34 @@ async def concurrent_edits_keep_each_others_caps(manager):
     usage = manager.get_quota_usage("lab")
     budgets = [each.budget for each in usage.budgets]
     return {kind: usage[kind].limit for kind in caps} | {"budgets": budgets}
+
+
+def try_call(manager, team, name="llm"):
+    try:
+        with manager.rate_limiter(name, agent_type=team).acquire(timeout=0) as permit:
+            permit.settle(input_tokens=1)
+    except RateLimited:
+        return "throttled"
+    except Rejected as error:
+        return error.code
+    return "served"
+
+
+def limit_only_north(manager):
+    for team in ("north", "south"):
+        manager.set_quota(team, budgets={"tokens.llm": "1000/month"})
+    manager.set_rate_limit("llm", requests="1/day", quota="north")
+
+
+@gives("served", embedded=True)
+def team_with_a_budget_is_served_beside_a_limited_one(manager):
+    limit_only_north(manager)
+    return try_call(manager, "south")
+
+
+@gives(["served", "throttled", "UNKNOWN_RATE_LIMIT", "UNKNOWN_RATE_LIMIT"], embedded=True)
+def limit_holds_and_uncovered_callers_are_refused(manager):
+    limit_only_north(manager)
+    manager.set_quota("west")
+    calls = [("north", "llm"), ("north", "llm"), ("south", "lmm"), ("west", "llm")]
+    return [try_call(manager, *each) for each in calls]

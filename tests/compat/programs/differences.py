@@ -26,6 +26,10 @@ WANTED = {
     "setup_files.unchanged_file_keeps_a_dated_price": _PRICE_KEPT,
     "setup_files.restart_keeps_a_dated_price": _PRICE_KEPT,
     "setup_files.apply_command_keeps_a_dated_price": _PRICE_KEPT,
+    "budgets.team_with_a_budget_is_served_beside_a_limited_one": (
+        "UNKNOWN_RATE_LIMIT",
+        "a limit affects only its own callers",
+    ),
     "prices.billed_currency_is_fixed": (["EUR", 2], "only a correction relabels a closed bill"),
     "prices.removed_price_keeps_its_bill": (0, "a price ends from now"),
     "prices.late_price_leaves_the_past": (2, "only a cluster's first prices cover its past"),

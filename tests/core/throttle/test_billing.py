@@ -213,3 +213,22 @@ def test_a_budget_admits_calls_to_a_provider_without_limits():
     harness.advance(HOUR)
     assert not harness.state.throttle.providers
     harness.assert_replays()
+
+
+@pytest.mark.parametrize("scope", ["quota:north", "each_agent:north", "agent:north_1"])
+def test_a_limit_changes_nothing_for_callers_that_it_does_not_cover(scope):
+    def answers():
+        callers = (caller(f"{team}_1", team) for team in ("south", "idle"))
+        misspelt = replace(caller("soth_1", "soth"), is_type_explicit=True)
+        return [harness.acquire(who=each).rejection for each in (*callers, misspelt)]
+
+    harness = ThrottleHarness()
+    budgeted = (set_quota(team, budgets={"tokens": "1000/day"}) for team in ("north", "south"))
+    harness.submit(*budgeted, set_quota("idle"))
+    before = answers()
+    assert [each and each.code for each in before] == [None, "UNKNOWN_RATE_LIMIT", "UNKNOWN_QUOTA"]
+    harness.submit(SetRateLimit(NAME, scope, LimitSpec((rate(1),))))
+    assert answers() == before
+    assert [harness.admits(who=caller("south_1", "south")) for _ in range(2)] == [True, True]
+    assert [harness.admits(who=caller("north_1", "north")) for _ in range(2)] == [True, False]
+    harness.assert_replays()

@@ -45,13 +45,13 @@ def test_each_agent_has_its_own_rate(team, manager):
     assert [team.call(x_raftalloc_agent=each).status for each in agents] == [200, 429, 200]
 
 
-def test_a_budget_needs_no_rate_limit_unless_others_have_one(team, manager):
+def test_a_budget_needs_no_rate_limit_even_if_others_have_one(team, manager):
     manager.delete_rate_limit(team.name)
     assert "UNKNOWN_RATE_LIMIT" in team.call().text
     team.set_quota(budgets=TOKENS)
     assert team.call().status == 200
     manager.set_rate_limit(team.name, requests="10/s", agent_id="someone_else")
-    assert "UNKNOWN_RATE_LIMIT" in team.call(x_raftalloc_agent="new").text
+    assert team.call(x_raftalloc_agent="new").status == 200
 
 
 def test_a_key_holder_reads_its_balance(team, provider):

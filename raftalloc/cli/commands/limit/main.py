@@ -16,12 +16,11 @@ from raftalloc.client.model.rate_limits import (
     PolicySettings,
     check_count,
     check_limit_key,
-    covers_everyone,
     parse_limit_edit,
     pattern_warnings,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.manager.change_warnings import check_limits
+from raftalloc.manager.change_warnings import check_deleted_limit
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -162,8 +161,6 @@ def set_limit(
     key = limit_key(edit)
     for warning in pattern_warnings(key):
         output.print_line(f"warning: {warning}", error=True)
-    if not covers_everyone(key):
-        _warn_if_teams_are_refused(connection, name)
 
 
 @app.command("list")
@@ -272,11 +269,7 @@ def delete_limit(
     response = connection.call(lambda client: client.throttle.delete_limit(request))
     message = f"deleted the limit on {name} for {tables.format_scope(request)}"
     connection.show(response, lambda: output.print_line(message, note=f"index {response.index}"))
-    _warn_if_teams_are_refused(connection, name)
-
-
-def _warn_if_teams_are_refused(connection: Connection, name: str) -> None:
-    for warning in connection.call(lambda client: check_limits(client, name)):
+    for warning in connection.call(lambda client: check_deleted_limit(client, request)):
         output.print_line(f"warning: {warning}", error=True)
 
 

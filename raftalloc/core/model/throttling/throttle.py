@@ -398,7 +398,7 @@ def suggest_shared_limit(name: str) -> str:
     return f"to admit every team, run `{command}`"
 
 
-def describe_allow_list(name: str) -> str:
-    """Warn about a provider whose limits cover only some callers."""
-    problem = f"{name} refuses every team that none of its limits covers, even one with a budget"
+def describe_lost_shared_limit(name: str) -> str:
+    """Warn about a provider whose limit for all callers is removed."""
+    problem = f"{name} now refuses every team without a budget or a limit of its own"
     return f"{problem}; {suggest_shared_limit(name)}"

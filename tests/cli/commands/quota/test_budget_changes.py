@@ -3,14 +3,11 @@
 import re
 import time
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc import TokenUsage
-from raftalloc.api.v1.access_pb2 import WhoAmIResponse
 from raftalloc.errors import Rejected
-from raftalloc.manager import change_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -82,9 +79,13 @@ def test_new_period_counts_earlier_spending_and_a_new_amount_keeps_corrections(c
 @pytest.mark.parametrize(
     "commands",
     [
-        ["limit set llm --quota other requests=60/min"],
-        ["apply --all -f limits.toml"],
         ["quota set lab --budget none"],
+        ["limit set llm --quota other requests=60/min", "quota set lab --budget none"],
+        [
+            "limit set llm requests=1/s",
+            "quota set lab --budget none",
+            "apply --all --prune limits.toml",
+        ],
         ["limit set llm requests=1/s", "quota set lab --budget none", "limit delete llm"],
     ],
 )
@@ -131,28 +132,20 @@ def test_manager_warns_of_each_change_that_shuts_a_team_out(replica, caplog):
     replica.delete_rate_limit("llm", quota="lab")
     replica.set_rate_limit("llm", requests="600/min")
     replica.set_rate_limit("llm", requests="60/min", quota="lab")
+    replica.delete_rate_limit("llm")
     assert re.findall("llm (.*?)[,;]", caplog.text) == [
         "now refuses lab",
-        "refuses every team that none of its limits covers",
-        "now refuses every team without a budget",
+        "now refuses lab",
+        "now refuses every team without a budget or a limit of its own",
     ]
 
 
-def test_series_of_changes_lists_limits_and_warns_only_at_its_ends(replica, caplog, monkeypatch):
-    read_limits = AsyncMock(wraps=change_warnings.read_limits)
-    monkeypatch.setattr(change_warnings, "read_limits", read_limits)
-    for agent in "abcde":
-        replica.set_rate_limit("llm", requests="60/min", agent_id=agent)
-    for agent in "abcde":
-        replica.delete_rate_limit("llm", agent_id=agent)
-    assert read_limits.await_count == 2
-    assert caplog.text.count("refuses every team") == 2
-
-
-@pytest.mark.parametrize(("quota", "subject"), [("lab", "your teams"), ("", "every team")])
-def test_warning_speaks_only_of_the_teams_that_the_caller_sees(run, quota, subject):
-    client = AsyncMock()
-    grant = {"binding": {"quota": quota}, "permissions": ["view"]}
-    client.access.who_am_i.return_value = WhoAmIResponse(grants=[grant])
-    (warning,) = run(change_warnings.check_coverage(client, "llm", []))
-    assert subject in warning
+def test_limits_of_a_team_with_a_budget_come_and_go_without_a_warning(replica, caplog):
+    replica.set_rate_limit("llm", requests="60/min", agent_id="other")
+    replica.set_quota("lab", {}, budgets={"tokens.llm": "9/9d"})
+    for scope in ({"quota": "lab"}, {"agent_id": "lab_1"}):
+        replica.set_rate_limit("llm", requests="60/min", **scope)
+        replica.delete_rate_limit("llm", **scope)
+    assert "refuses" not in caplog.text
+    replica.set_quota("lab", {}, budgets={})
+    assert "llm now refuses lab" in caplog.text
