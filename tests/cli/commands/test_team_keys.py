@@ -1,6 +1,7 @@
 """Making or renewing a team's key changes only the budgets that it names, and says so."""
 
 import json
+import re
 
 import pytest
 
@@ -52,13 +53,42 @@ def test_first_key_reports_its_new_quota(cli, replica):
     assert "quota lab: created, budget cost 500/month" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("binding", "option"),
+    [
+        ("--role agent", "--budget cost=1/month"),
+        ("--role agent --quota vision", "--models gpt-5"),
+        ("--role operator --pool gpus", "--budget cost=1/month"),
+    ],
+)
+def test_key_is_refused_for_a_principal_that_may_allocate_elsewhere(cli, replica, binding, option):
+    def read_setup():
+        return cli("export config").stdout, cli("auth token list").stdout
+
+    cli("quota set vision")
+    cli("pool create gpus")
+    cli(f"auth bind ci {binding}")
+    cli("auth bind ci-key --role agent")
+    before = read_setup()
+    result = cli(f"auth token create ci {option}", exit_code=2)
+    assert (result.stdout, read_setup()) == ("", before)
+    (name,) = re.findall(r"such\s+as\s+(\S+)", result.stderr)
+    assert f"quota {name}: created" in cli(f"auth token create {name} {option}").stderr
+
+
+def test_key_is_made_for_a_principal_that_only_looks_elsewhere(cli, replica):
+    cli("auth bind lab --role viewer")
+    keys = {cli("auth token create lab --budget cost=1/month").stdout for _ in range(2)}
+    assert len(keys) == 2
+
+
 def test_a_role_that_cannot_read_bindings_makes_keys(cli, replica, monkeypatch):
     def forbid(*_):
         raise Forbidden("the audit permission is missing")
 
     monkeypatch.setattr(tokens, "fetch", forbid)
     result = cli("auth token create lab --budget cost=500/month")
-    assert "the priority ceiling of lab could not be read" in result.stderr
+    assert "the bindings of lab could not be read" in result.stderr
     bindings = json.loads(cli("auth list --json").stdout)["bindings"]
     assert ("lab", "agent") in [(each["principal"], each["role"]) for each in bindings]
     assert "warning" not in cli("auth token create lab").stderr

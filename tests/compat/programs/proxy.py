@@ -124,3 +124,12 @@ def held_command_is_stopped_when_its_lease_is_lost(manager):
         manager.terminate(record.allocation_id, reason="test")
         process.communicate()
         return process.returncode
+
+
+@gives(["served", "served"], heavy=True)
+def repeated_command_rotates_a_key(manager):
+    manager.update_prices(token_rates={"rotated": PRICES})
+    keys = [command("auth token create renewing --budget cost=100/month") for _ in range(2)]
+    with running_provider() as provider, running_proxy(f"rotated={provider.url}") as url:
+        replies = [post(f"{url}/rotated/v1/chat/completions", key, QUESTION) for key in keys]
+    return ["served" if each.is_success else each.text for each in replies]

@@ -1,6 +1,7 @@
 """`raftalloc auth token`: bearer tokens."""
 
 from dataclasses import asdict
+from itertools import count
 from typing import Annotated
 
 import typer
@@ -20,7 +21,8 @@ from raftalloc.client.model.model_lists import format_models
 from raftalloc.client.model.quota_diff import diff_quotas
 from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.stubs import quotas
-from raftalloc.errors import Forbidden
+from raftalloc.core.model.cluster.access import ALLOCATE, RESERVE, describe_scope
+from raftalloc.errors import Forbidden, InvalidRequest
 
 app = typer.Typer(no_args_is_help=True, help="Issue, list and revoke bearer tokens.")
 
@@ -39,7 +41,8 @@ def create(
         typer.Option(
             metavar="KIND=AMOUNT/PERIOD",
             help="Make a team's key: set this budget on the quota PRINCIPAL, and bind the principal to it "
-            "as an agent. Budgets of other kinds and periods stay. Repeatable.",
+            "as an agent. It must not be able to allocate elsewhere. Budgets of other kinds and periods stay. "
+            "Repeatable.",
         ),
     ] = None,
     models: Annotated[
@@ -68,7 +71,7 @@ def create(
         print(token.secret)
         text = f"token {token.id} of {principal} expires at {output.format_time(token.expires_ms)}"
         output.print_line(text, note="it cannot be shown again", error=True)
-    if not settings and _read_bindings(connection, principal) == []:
+    if not settings and (access := _read_access(connection, principal)) and not access.bindings:
         output.print_line(
             f"warning: {principal} has no binding, and a token never gets the default role",
             note=f"run `raftalloc auth bind {principal} --role ROLE`",
@@ -76,20 +79,21 @@ def create(
         )
 
 
-def _read_bindings(connection: Connection, principal: str) -> list[pb.Binding] | None:
-    """Return a principal's bindings, or None if the caller may not read them."""
+def _read_access(connection: Connection, principal: str) -> pb.ListAccessResponse | None:
+    """Return a principal's bindings and all roles, or None if the caller may not read them."""
     try:
-        return list(fetch(connection, principal).bindings)
+        return fetch(connection, principal)
     except Forbidden:  # A custom role may manage access without `audit`.
         return None
 
 
 def _set_up_team(connection: Connection, name: str, settings: dict[str, object]) -> None:
-    bindings = _read_bindings(connection, name)
+    access = _read_access(connection, name)
+    if access:
+        _require_no_other_payer(connection, name, access)
+    bindings = access.bindings if access else ()
     # Binding again would reset the priority ceiling.
-    is_bound = any(
-        (each.role, each.quota, each.pool) == ("agent", name, "") for each in bindings or ()
-    )
+    is_bound = any((each.role, each.quota, each.pool) == ("agent", name, "") for each in bindings)
     response, known = connection.call(
         lambda client: quotas.edit_quota(client.quotas, name, settings)
     )
@@ -101,12 +105,35 @@ def _set_up_team(connection: Connection, name: str, settings: dict[str, object])
     warn_about_budgets(connection, known, response.quota)
     for warning in connection.call(lambda client: check_budget_names(client, [quota])):
         output.print_line(f"warning: {warning}", error=True)
-    if bindings is None:
+    if access is None:
         output.print_line(
-            f"warning: the priority ceiling of {name} could not be read, and is now the default",
-            note="keeping an earlier one needs the audit permission",
+            f"warning: the bindings of {name} could not be read, so its priority ceiling is now the default, "
+            "and any other binding lets the key escape its caps",
+            note="reading them needs the audit permission",
             error=True,
         )
+
+
+def _require_no_other_payer(
+    connection: Connection, name: str, access: pb.ListAccessResponse
+) -> None:
+    """Raise InvalidRequest if a principal can charge a quota other than its own, as its new key then could."""
+    spending = {each.name for each in access.roles if {ALLOCATE, RESERVE} & {*each.permissions}}
+    for binding in access.bindings:
+        if binding.role in spending and binding.quota != name:
+            raise InvalidRequest(
+                "principal",
+                f"{name} has the role {binding.role} for {describe_scope(binding.quota, binding.pool)}, "
+                "where the key would have no budget or list of models; nothing was changed",
+                f"give the key a new name, such as {_suggest_name(connection, name)}",
+            )
+
+
+def _suggest_name(connection: Connection, name: str) -> str:
+    access = fetch(connection, "")
+    taken = {*access.former_principals, *(each.principal for each in access.bindings)}
+    names = (f"{name}-key{number if number > 1 else ''}" for number in count(1))
+    return next(each for each in names if each not in taken)
 
 
 def _describe_change(quota: quotas_pb2.QuotaNode, known: quotas_pb2.QuotaUsage | None) -> str:
