@@ -120,6 +120,7 @@ def test_delete_and_resume_name_their_target(fake_cluster, raftalloc):
     fake_cluster.respond("DeleteLimit", pb.DeleteLimitResponse())
     fake_cluster.respond("ListLimits", pb.ListLimitsResponse(limits=[status()]))
     fake_cluster.respond("ResumeProvider", pb.ResumeProviderResponse())
+    fake_cluster.respond("ExplainThrottle", pb.ExplainThrottleResponse())
     assert raftalloc("limit", "delete", "openai", "--quota", "team").exit_code == 0
     assert raftalloc("limit", "resume", "openai").exit_code == 0
     assert fake_cluster.only_request("DeleteLimit").quota == "team"
