@@ -22,7 +22,7 @@ from raftalloc.core.placement.invariants import check_reservation_caches
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.preemption.over_budget import uses_exhausted
-from raftalloc.core.quota import adjustment, commitments, price_rises, spending
+from raftalloc.core.quota import adjustment, commitments, price_rises, spending, window_costs
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import charged_parts, undrawn_derived
 from raftalloc.core.scheduler.invariants import check_queue_caches
@@ -322,14 +322,24 @@ def _check_budgets(state: State) -> Iterator[str]:
         holder not in state.throttle.provider(name).holders for name, holder in state.meters.active
     ):
         yield "an active meter has no holder"
+    windows = window_costs.collect(state, budgets.by_row)
     for row, accounts in budgets.by_row.items():
-        loads = spending.count_loads(state, row) if spending.has_tallies(state, row) else {}
+        costs = windows.get(row, ())
+        reserved = sum(cost.load for cost in costs)
+        loads = (
+            spending.count_loads(state, row, reserved) if spending.has_tallies(state, row) else {}
+        )
         for workflow, expected in loads.items():
             stored = [each.load for each in budgets.stored(row, workflow)]
             if stored != expected and any((*stored, *expected)):
                 yield f"budgets of {quotas.names[row]} {workflow}: loads {stored}, should be {expected}"
         for account in accounts:
             name = f"budget {account.budget.key} of {quotas.names[row]}"
+            recounted = replace(account, windows=None)
+            if account.pays_for_windows:
+                recounted.add_windows([rise for cost in costs for rise in cost.rises], +1)
+            if recounted.windows != account.windows:
+                yield f"{name}: the committed windows do not match the reservations"
             now_ms = state.now_ms
             used = sum(quotas.used.item(row, column) for column in budgets.columns_of(account))
             if account.column >= 0 and account.rate != used:

@@ -144,7 +144,7 @@ def test_a_team_sees_its_own_jobs_under_every_budget_that_binds_it(site, page):
     main = site.visit("quota", page, name="vision")
     for owner in ("vision", "org", "workflow train"):
         holders = panel(main, f"Committed cost of {owner}")
-        expect(cells(holders, "Allocation")).to_have_text([str(site.job)])
+        expect(cells(holders, "Holder")).to_have_text([str(site.job)])
     expect(main).not_to_contain_text("speech")
     text = cli(site, "quota", "show", "vision")
     assert text.count("vision_1") == 3
@@ -156,7 +156,7 @@ def test_the_largest_holders_are_listed_and_the_rest_counted(site):
     expect(cells(panel(main, "Committed cost"), "Agent")).to_have_text(["speech_1", "vision_1"])
     holders = panel(site.visit("quota", name="batch"), "Committed cpu")
     expect(cells(holders, "Agent")).to_have_text([f"batch_{hours}" for hours in range(12, 2, -1)])
-    expect(holders).to_contain_text("2 more allocations")
+    expect(holders).to_contain_text("2 more holders")
 
 
 @pytest.mark.heavy

@@ -1,6 +1,7 @@
 """Check that no budget is overspent, from the events alone and without the core's accounts.
 
 Work with a duration never overspends. Open-ended work does so by at most what it uses after its notice.
+A reservation overspends only by a move to a dearer node, which no budget can refuse.
 """
 
 from collections import defaultdict
@@ -31,6 +32,8 @@ class Run:
     start_ms: int
     end_ms: int = 0
     has_notice: bool = False
+    is_undrawn: bool = False
+    reservation_id: int = 0
 
     def rate(self, kind: str) -> Fraction:
         """Return the unit-seconds that this run spends in a millisecond."""
@@ -46,34 +49,38 @@ class BudgetLedger:
         self._live: dict[int, Run] = {}
         self._ended: list[Run] = []
         self._own_quotas: dict[int, str] = {}
-        self._booking_quotas: dict[int, str] = {}
+        self._bookings: dict[int, events.ReservationMade] = {}
+        self._booked_nodes: dict[int, str] = {}
+        self._moved: dict[int, None] = {}
         self._replacements: dict[int, events.Granted] = {}
 
     def observe(self, event: events.Event, now_ms: int, *, is_open_ended: bool = False) -> None:
         """Record an event. For a grant, `is_open_ended` says whether its request had no duration."""
+        self._observe_window(event, now_ms)
         match event:
-            case events.ReservationMade():
-                self._booking_quotas[event.reservation_id] = event.agent_type
             case events.Granted(replaces=0):
+                booking = self._bookings.get(event.reservation_id)
                 self._own_quotas[event.allocation_id] = event.agent_type
                 self._live[event.allocation_id] = Run(
-                    self._booking_quotas.get(event.reservation_id, event.agent_type),
+                    booking.agent_type if booking else event.agent_type,
                     event.workflow_id,
                     dict(event.demand)["cpu"],
                     event.node_id,
                     self._prices[event.node_id],
                     is_open_ended,
                     now_ms,
+                    reservation_id=event.reservation_id,
                 )
             case events.Granted():
                 self._own_quotas[event.allocation_id] = event.agent_type
                 self._replacements[event.replaces] = event
             case events.Resized():
                 self._continue(event.allocation_id, now_ms, millicores=dict(event.demand)["cpu"])
-            case events.Detached(is_ending=False):
-                self._continue(
-                    event.allocation_id, now_ms, quota=self._own_quotas[event.allocation_id]
-                )
+            case events.Detached():
+                self._continue(event.allocation_id, now_ms, reservation_id=0)
+                if not event.is_ending:
+                    quota = self._own_quotas[event.allocation_id]
+                    self._continue(event.allocation_id, now_ms, quota=quota)
             case events.Preempting() | events.Spared():
                 has_notice = isinstance(event, events.Preempting)
                 self._continue(event.allocation_id, now_ms, has_notice=has_notice)
@@ -81,11 +88,66 @@ class BudgetLedger:
                 self._end(event.allocation_id, now_ms)
             case _:
                 pass
+        self._update_undrawn(now_ms)
+
+    def _observe_window(self, event: events.Event, now_ms: int) -> None:
+        """Give an open window a run for its undrawn cores. Reservations and allocations share one series of IDs."""
+        match event:
+            case events.ReservationMade():
+                self._bookings[event.reservation_id] = event
+                self._booked_nodes[event.reservation_id] = event.node_id
+            case events.ReservationChanged():
+                self._bookings[event.reservation_id] = event.of(
+                    self._bookings[event.reservation_id]
+                )
+            case events.ReservationMoved() | events.ReservationAtRisk():
+                node_id = event.node_id if isinstance(event, events.ReservationMoved) else ""
+                booking = self._bookings[event.reservation_id]
+                self._bookings[event.reservation_id] = replace(booking, node_id=node_id)
+                if node_id not in ("", self._booked_nodes[event.reservation_id]):
+                    self._moved[event.reservation_id] = None
+            case events.ReservationOpened():
+                quota = self._bookings[event.reservation_id].agent_type
+                self._live[event.reservation_id] = Run(
+                    quota,
+                    "",
+                    0,
+                    "",
+                    0,
+                    False,
+                    now_ms,
+                    is_undrawn=True,
+                    reservation_id=event.reservation_id,
+                )
+            case events.ReservationEnded():
+                self._end(event.reservation_id, now_ms)
+            case _:
+                pass
+
+    def _update_undrawn(self, now_ms: int) -> None:
+        for number, run in list(self._live.items()):
+            if not run.is_undrawn:
+                continue
+            booking = self._bookings[number]
+            draws = (each for each in self._live.values() if each.reservation_id == number)
+            drawn = sum(each.millicores for each in draws if not each.is_undrawn)
+            millicores = dict(booking.demand)["cpu"] - drawn
+            if (millicores, booking.node_id) != (run.millicores, run.node_id):
+                price = self._prices.get(booking.node_id, 0)
+                self._continue(
+                    number, now_ms, millicores=millicores, node_id=booking.node_id, price=price
+                )
+
+    def spent(self, quotas: Iterable[str], from_ms: int, now_ms: int) -> Fraction:
+        """Return what some quotas have been billed since a time."""
+        runs = [each for each in (*self._ended, *self._live.values()) if each.quota in quotas]
+        totals = _running_totals(runs, COST, (from_ms, now_ms))
+        return totals[now_ms] - totals[from_ms]
 
     def change_prices(self, prices: Mapping[str, int], now_ms: int) -> None:
         self._prices = prices
         for allocation_id, run in list(self._live.items()):
-            self._continue(allocation_id, now_ms, price=prices[run.node_id])
+            self._continue(allocation_id, now_ms, price=prices.get(run.node_id, 0))
 
     def _continue(self, allocation_id: int, now_ms: int, **changes: object) -> None:
         if run := self._live.get(allocation_id):
@@ -117,7 +179,17 @@ class BudgetLedger:
             each
             for each in (*self._ended, *self._live.values())
             if each.quota in quotas and workflow in ("", each.workflow)
+            if budget.kind == COST or not each.is_undrawn
         ]
+        if budget.kind == COST and not workflow:
+            # A draw is part of its window. A window that has moved is left out.
+            runs = [
+                replace(each, is_open_ended=False) if each.reservation_id else each for each in runs
+            ]
+            runs = [
+                replace(each, price=0) if each.reservation_id in self._moved else each
+                for each in runs
+            ]
         counted = [each for each in runs if not (each.is_open_ended and each.has_notice)]
         # A notice comes at the next whole millisecond.
         late = sum(

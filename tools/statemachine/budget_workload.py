@@ -8,7 +8,13 @@ from raftalloc.core.model import events
 from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.quotas.periods import COST, DAY, HOUR_S, ROLLING
-from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED, Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quotas.quota_spec import (
+    PREEMPT_OPEN_ENDED,
+    SECOND_MS,
+    Budget,
+    QuotaNode,
+    QuotaSpec,
+)
 from raftalloc.core.state.root import RULES_VERSION
 from tools.simulation.rng import RandomSource
 from tools.statemachine.budget_ledger import BudgetLedger
@@ -20,6 +26,8 @@ _HOUR_MS = 60 * _MINUTE_MS
 _WINDOW_MS = 12 * _HOUR_MS
 _PRICES = {"cheap1": 1, "cheap2": 1, "dear": 3}
 _SUBTREES = {"org": ("a", "b"), "a": ("a",), "b": ("b",)}
+_ROUNDING = DAY_MS // SECOND_MS
+"""An account's rate is rounded by up to a unit-ms each millisecond."""
 _WORKFLOWS = ("w", "x")
 _OPEN_ENDED = "open"
 """Ends the ID of an agent whose requests have no duration."""
@@ -44,13 +52,15 @@ class BudgetWorkload:
         steps: list[Callable[[], list[c.Command]]] = [
             *[self._allocate] * 5,
             *(self._batch, self._release, self._extend, self._extend),
-            *(self._resize, self._migrate, self._drain, self._reserve),
+            *(self._resize, self._migrate, self._drain),
+            *(self._reserve, self._reserve, self._change, self._cancel),
         ]
         for _ in range(COMMANDS):
             self._advance(self._rng.choice((0, 1, _MINUTE_MS, 20 * _MINUTE_MS, 2 * _HOUR_MS)))
             if self._rng.happens(0.2):
                 self._replicas.restore_twin()
             self._apply(*self._rng.choice(steps)())
+            self._check_spending()
         self._advance(2 * DAY_MS)
         self._replicas.check_states()
         for name, spec in self._specs.items():
@@ -59,6 +69,19 @@ class BudgetWorkload:
             for budget in spec.workflow_budgets:
                 for workflow in _WORKFLOWS:
                     self._ledger.check(_SUBTREES[name], budget, self._now_ms, workflow)
+
+    def _check_spending(self) -> None:
+        """Compare each daily cost budget with the bill."""
+        state = self._state
+        for name, subtree in _SUBTREES.items():
+            for account in state.budgets.stored(state.quotas.row(name)):
+                if (account.budget.kind, account.budget.period) == (COST, DAY):
+                    now_ms = state.now_ms
+                    billed = self._ledger.spent(subtree, now_ms - now_ms % DAY_MS, now_ms)
+                    spent = account.spent_at(now_ms) / SECOND_MS
+                    assert abs(spent - billed) < _ROUNDING, (
+                        f"{name} spent {spent}, but was billed {float(billed)}"
+                    )
 
     def _spec(self) -> QuotaSpec:
         budgets = tuple(self._budget(kind) for kind in ("cpu", COST) if self._rng.happens(0.5))
@@ -177,9 +200,29 @@ class BudgetWorkload:
 
     def _reserve(self) -> list[c.Command]:
         team = self._rng.choice(("a", "b"))
-        window = self._now_ms + _HOUR_MS, self._duration_ms()
+        window = self._now_ms + self._rng.choice((0, 1, 1, 15, 40)) * _HOUR_MS, self._duration_ms()
         shared_with = self._rng.choice(((), ("org",)))
         return [c.Reserve(team, team, "w", c.HIGH, self._cores(), *window, shared_with=shared_with)]
+
+    def _booked(self) -> list[events.ReservationMade]:
+        """Return one reservation, if there is any."""
+        booked = [each.event for each in self._state.reservations.by_id.values()]
+        return [self._rng.choice(booked)] if booked else []
+
+    def _change(self) -> list[c.Command]:
+        return [
+            c.Reserve(
+                *(each.agent_id, each.agent_type, each.workflow_id, each.priority, self._cores()),
+                each.start_ms + self._rng.choice((0, 0, _HOUR_MS)),
+                self._duration_ms(),
+                shared_with=each.shared_with,
+                changed_id=each.template_id or each.reservation_id,
+            )
+            for each in self._booked()
+        ]
+
+    def _cancel(self) -> list[c.Command]:
+        return [c.CancelReservation(each.reservation_id) for each in self._booked()]
 
 
 def run_budget_seed(seed: int, trace: list[object] | None = None) -> None:

@@ -31,7 +31,7 @@ def read_spending(
 ) -> dict[str, int]:
     """Return what some quotas have spent on a budget of `kind`, which covers the resource kinds in `covered`.
 
-    Allocations count until `at_ms`, and calls up to and including that millisecond.
+    Allocations and reservations count until `at_ms`, and calls up to and including that millisecond.
     As in reports, work belongs to the quotas that were on its path when it ran.
     """
     if from_ms > min(at_ms, reader.now_ms):
@@ -55,8 +55,9 @@ def _spending_by_path(
             cost.price_groups_over_time(each, CostRequest(by=PATH), prices)
             for each in (held, called)
         )
-        # No budget pays for capacity that is reserved and not drawn.
-        costs = Counter({name: round(each.allocated * unit_s) for name, each in jobs.items()})
+        costs = Counter(
+            {name: round((each.allocated + each.reserved) * unit_s) for name, each in jobs.items()}
+        )
         costs.update({name: round(each.api * unit_s) for name, each in calls.items()})
         return dict(costs)
     _, _, provider = kind.partition(".")

@@ -78,13 +78,15 @@ class _Ledger:
             self._by_quota[budget.quota].append((position, budget))
 
     def allocations(self, from_ms: int, until_ms: int, step_ms: int) -> Iterator[Charge]:
-        query = Query(("allocated",), from_ms, until_ms, (PATH, KIND, PRICE_CLASS), step_ms)
-        for at_ms, (path, kind, label), (unit_ms,) in self._reader.query(query).rows:
+        query = Query(
+            ("allocated", "reserved"), from_ms, until_ms, (PATH, KIND, PRICE_CLASS), step_ms
+        )
+        for at_ms, (path, kind, label), (unit_ms, undrawn) in self._reader.query(query).rows:
             for position, budget in self._budgets_on(path):
                 if budget.kind == kind:
                     yield position, at_ms, unit_ms
                 elif budget.kind == COST:
-                    cost = self._prices.resources.scaled_cost(kind, label, unit_ms)
+                    cost = self._prices.resources.scaled_cost(kind, label, unit_ms + undrawn)
                     yield position, at_ms, cost / SCALED_PER_PICO
 
     def calls(self, from_ms: int, until_ms: int, step_ms: int) -> Iterator[Charge]:

@@ -853,7 +853,7 @@ class BudgetUsage(_message.Message):
     delegated_unit_s: _builtins.int
     """The uncommitted part of the balance that only the holders of a delegation's token can use."""
     holders_left_out: _builtins.int
-    """The number of other allocations in that subtree that have committed some of the budget."""
+    """The number of others in that subtree that have committed some of the budget."""
     quota: _builtins.str
     """In `budgets_above`, the quota that has the budget."""
     @_builtins.property
@@ -866,7 +866,7 @@ class BudgetUsage(_message.Message):
 
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetHolder]:
-        """With `with_commitments`, the up to 10 allocations that have committed the most, largest first.
+        """With `with_commitments`, the up to 10 allocations and reservations that have committed the most, largest first.
         All are in the subtree of the requested quota. Of its workflows, the first three have them.
         """
 
@@ -900,7 +900,7 @@ Global___BudgetUsage: _TypeAlias = BudgetUsage  # noqa: Y015
 
 @_typing.final
 class BudgetHolder(_message.Message):
-    """An allocation that has committed part of a budget."""
+    """An allocation or a reservation that has committed part of a budget."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -909,13 +909,17 @@ class BudgetHolder(_message.Message):
     WORKFLOW_ID_FIELD_NUMBER: _builtins.int
     COMMITTED_UNIT_S_FIELD_NUMBER: _builtins.int
     ENDS_MS_FIELD_NUMBER: _builtins.int
+    RESERVATION_ID_FIELD_NUMBER: _builtins.int
     allocation_id: _builtins.int
+    """0 for a reservation."""
     agent_id: _builtins.str
     workflow_id: _builtins.str
     committed_unit_s: _builtins.int
     """What it has yet to spend in the budget's period or window, in unit-seconds."""
     ends_ms: _builtins.int
-    """The end of the allocation."""
+    """The end of the allocation or of the window."""
+    reservation_id: _builtins.int
+    """The reservation, with all its nodes, or 0 for an allocation."""
     def __init__(
         self,
         *,
@@ -924,10 +928,11 @@ class BudgetHolder(_message.Message):
         workflow_id: _builtins.str = ...,
         committed_unit_s: _builtins.int = ...,
         ends_ms: _builtins.int = ...,
+        reservation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allocation_id", b"allocation_id", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allocation_id", b"allocation_id", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "reservation_id", b"reservation_id", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -286,6 +286,13 @@ def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chu
     ]
     if changes:
         sections["reservation_changes"] = _encode_now(changes)
+    costs = [
+        (key, each.repriced_ms, list(each.missing_classes.items()))
+        for key, each in reservations.by_id.items()
+        if each.repriced_ms or each.missing_classes
+    ]
+    if costs:
+        sections["reservation_costs"] = _encode_now(costs)
     checks = [(key, each.check_ms) for key, each in reservations.by_id.items() if each.check_ms]
     if checks:
         sections["reservation_checks"] = _encode_now(checks)

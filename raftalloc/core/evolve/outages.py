@@ -10,14 +10,15 @@ bearer tokens and reservations keep their times. The rest depends on the kind of
     budgets and reports   charged until work's end     not charged    not charged
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, assert_never
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation
 from raftalloc.core.evolve.queue import apply_scheduling_event
-from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO
+from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO, ResourcePrices
 from raftalloc.core.model.cluster.operations import (
     STEP,
     BackupRecorded,
@@ -29,7 +30,8 @@ from raftalloc.core.model.cluster.restores import RESTORE_PRINCIPAL
 from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
 from raftalloc.core.model.quotas.periods import COST
-from raftalloc.core.quota import spending
+from raftalloc.core.quota import spending, window_costs
+from raftalloc.core.quota.request_costs import total_load
 from raftalloc.core.state.deadlines import RateTimerType, TimerType
 from raftalloc.core.state.quotas.accounts import Waiver
 from raftalloc.core.state.root import State
@@ -71,13 +73,14 @@ def apply_gap(state: State, event: LeaderTook) -> None:
 
 
 def _waive_charges(state: State, skipped_from_ms: int) -> None:
-    """Charge no allocation past its end time, none at all from `skipped_from_ms` on, and each at its time's prices."""
+    """Charge no work or window past its end, none from `skipped_from_ms` on, and each at its time's prices."""
     columns = state.allocations.table.columns
     rows = state.charged_rows(state.allocations.live_rows())
     price_time_ms = state.budgets.prices.until_ms if state.rules.scheduled_prices else 0
     repriced = rows if 0 < price_time_ms < skipped_from_ms else rows[:0]
     rows = rows[(columns["ends_ms"][rows] > 0) & (columns["ends_ms"][rows] < skipped_from_ms)]
-    if not (len(rows) or len(repriced)) and skipped_from_ms == state.now_ms:
+    of_windows = list(_window_waivers(state, skipped_from_ms))
+    if not (len(rows) or len(repriced) or of_windows) and skipped_from_ms == state.now_ms:
         return
     budgets = state.budgets
     get = state.allocations.get
@@ -100,27 +103,53 @@ def _waive_charges(state: State, skipped_from_ms: int) -> None:
                         Waiver(ends_ms, skipped_from_ms, rate)
                     )
     for row in work.counted(repriced.tolist(), 20):
-        changes = list(_price_changes(state, row, skipped_from_ms))
+        parts = state.allocations.parts(row)
+        until_ms = min(skipped_from_ms, get(row, "ends_ms") or skipped_from_ms)
+        whole, unpaid = (
+            list(_price_changes(state, partial(spending.cost_load, state, each), until_ms))
+            for each in (parts, spending.unpaid_parts(parts, spending.prepaid_columns(state, row)))
+        )
         chain = state.quotas.chain(get(row, "quota"))
         for quota, workflow, accounts in spending.allocation_accounts(state, chain, row):
             for position, account in enumerate(accounts):
                 # A workflow whose work is free has no stored accounts.
                 if account.budget.kind == COST and (quota, workflow) in waivers:
-                    waivers[quota, workflow][position] += changes
+                    waivers[quota, workflow][position] += whole if workflow else unpaid
+    for quota, waiver in work.counted(of_windows, 2):
+        for position, account in enumerate(budgets.stored(quota)):
+            if account.pays_for_windows:
+                waivers[quota, ""][position].append(waiver)
     for owner, by_account in work.counted(waivers.items(), 10):
         budgets.waive(*owner, by_account, state.now_ms)
     invalidation.wake_all(state)  # Committed amounts were not spent after all.
 
 
-def _price_changes(state: State, row: int, until_ms: int) -> Iterator[Waiver]:
-    """Yield an allocation's saving under each price that took effect in the gap. A rise is negative."""
+def _window_waivers(state: State, skipped_from_ms: int) -> Iterator[tuple[int, Waiver]]:
+    """Yield the waivers of the open reservations, each with the row of a quota that pays."""
+    for payers, reservation in window_costs.paid_by(state, state.budgets.cost_rows):
+        if not reservation.open:
+            continue
+        work.spend(20)
+        load_at = partial(total_load, parts=window_costs.billed_parts(state, reservation))
+        until_ms = min(skipped_from_ms, reservation.until_ms)
+        waivers = list(_price_changes(state, load_at, until_ms))
+        if until_ms < skipped_from_ms:
+            rate = load_at(state.budgets.prices.resources) // SCALED_PER_PICO
+            waivers.append(
+                Waiver(max(until_ms, state.freed.previous_entry_ms), skipped_from_ms, rate)
+            )
+        yield from ((quota, waiver) for quota in payers for waiver in waivers)
+
+
+def _price_changes(
+    state: State, load_at: Callable[[ResourcePrices], int], until_ms: int
+) -> Iterator[Waiver]:
+    """Yield a load's saving under each price that took effect in the gap. A rise is negative."""
     table = state.budgets.prices
-    parts = state.allocations.parts(row)
-    until_ms = min(until_ms, state.allocations.get(row, "ends_ms") or until_ms)
-    load = spending.cost_load(state, parts, table.resources)
+    load = load_at(table.resources)
     for from_ms, prices in work.counted(reversed(table.scheduled), 5):
         if from_ms < until_ms:
-            saving = load - spending.cost_load(state, parts, prices)
+            saving = load - load_at(prices)
             yield Waiver(from_ms, until_ms, saving // SCALED_PER_PICO)
             until_ms = from_ms
 

@@ -91,7 +91,9 @@ def _rows_to_recount(
     spec = state.quotas.specs.get(row, NO_QUOTA_SPEC)
     if spec.budgets != old_spec.budgets or spec.workflow_budgets != old_spec.workflow_budgets:
         rows.append(row)
-    if state.quotas.allocations[row]:
+    if state.quotas.allocations[row] or (
+        state.reservations.by_id and state.rules.reservations_spend
+    ):
         ancestors = list(state.quotas.chain(row))[1:]
         rows += [left for left in old_ancestors if left not in ancestors]
         rows += [joined for joined in ancestors if joined not in old_ancestors]

@@ -1,7 +1,8 @@
 """Charge API calls to budgets, and keep the loads of cost and workflow budgets current."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import compress
 
 from raftalloc.core import work
@@ -12,10 +13,11 @@ from raftalloc.core.model.events import EarlierSpendingAwaited, SpendingAdjusted
 from raftalloc.core.model.quotas.billing_calendar import CalendarSet, Zone
 from raftalloc.core.model.quotas.periods import COST
 from raftalloc.core.model.quotas.quota_spec import PREEMPT_OPEN_ENDED, SECOND_MS, BudgetKey
-from raftalloc.core.quota import commitments, price_rises, spending
+from raftalloc.core.quota import commitments, price_rises, spending, window_costs
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.quotas.accounts import Account, Opening
 from raftalloc.core.state.quotas.rises import Rise
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 
@@ -114,7 +116,9 @@ def tally(
     is_recharge = sign > 0 and term.granted_ms < state.now_ms and state.rules.committed_growth
     for quota, workflow, accounts in spending.spender_accounts(state, spender):
         work.spend(6 * len(accounts))
-        changes = [sign * spending.load_of(state, parts, each) for each in accounts]
+        changes = [
+            sign * spending.load_of(state, parts, each, spender.prepaid) for each in accounts
+        ]
         commitments.update(state, workflow, accounts, changes, term)
         loads = [
             each.load + change if spending.is_tallied(workflow, each) else each.load
@@ -127,23 +131,82 @@ def tally(
         if is_recharge and term.ends_ms:
             _mark_uneven(state, quota, workflow, compress(accounts, changes))
     if state.budgets.prices.until_ms:
-        tally_rises(state, spender, price_rises.scheduled_rises(state, parts, term), sign)
+        _tally_scheduled(state, spender, parts, term, sign)
 
 
-def tally_rises(state: State, spender: spending.Spender, rises: Sequence[Rise], sign: int) -> None:
-    """Commit (+1) or release (-1) what an allocation will spend above its present load."""
-    for quota, workflow, accounts in spending.spender_accounts(state, spender) if rises else ():
-        if _add_rises(state, accounts, rises, sign):
+def tally_window(state: State, reservation: Reservation, sign: int) -> None:
+    """Add (+1) or remove (-1) a reservation's load and commitments."""
+    booking = reservation.event
+    if booking.maintenance or not window_costs.is_paying(state, booking.agent_type):
+        return
+    cost = window_costs.window_cost(state, reservation)
+    term = commitments.Term(cost.start_ms, cost.end_ms, cost.end_ms)
+    for quota in state.quotas.chain(state.quotas.row(booking.agent_type)):
+        accounts = state.budgets.stored(quota)
+        paying = [each for each in accounts if each.pays_for_windows]
+        if not paying:
+            continue
+        work.spend(20 * len(paying))
+        _add_windows(state, paying, cost.rises, sign)
+        commitments.update(state, "", paying, [sign * cost.load] * len(paying), term)
+        loads = [each.load + sign * cost.load * each.pays_for_windows for each in accounts]
+        _set_loads(state, quota, "", accounts, loads)
+        if sign > 0 and cost.load and cost.start_ms < state.now_ms < cost.end_ms:
+            _mark_uneven(state, quota, "", paying)
+    if sign < 0:
+        invalidation.on_budget_freed(state, booking.agent_type)
+
+
+def _add_windows(
+    state: State, accounts: Sequence[Account], rises: Sequence[Rise], sign: int
+) -> None:
+    for account in accounts if rises else ():
+        if account.idle:  # Its period may be over.
+            account.set_rate(0, state.now_ms)
+        account.add_windows(rises, sign)
+
+
+def _tally_scheduled(
+    state: State,
+    spender: spending.Spender,
+    parts: Sequence[Part],
+    term: commitments.Term,
+    sign: int,
+) -> None:
+    def find_rises(prepaid: tuple[int, ...]) -> list[Rise]:
+        return price_rises.scheduled_rises(state, spending.unpaid_parts(parts, prepaid), term)
+
+    _tally_rises(state, spender, find_rises, sign)
+
+
+def _tally_rises(
+    state: State,
+    spender: spending.Spender,
+    find_rises: Callable[[tuple[int, ...]], list[Rise]],
+    sign: int,
+) -> bool:
+    """Commit (+1) or release (-1) what an allocation will spend above its present load, and return if any.
+
+    `find_rises` leaves out some prepaid columns.
+    """
+    whole = find_rises(())
+    unpaid = find_rises(spender.prepaid) if spender.prepaid else whole
+    if not (whole or unpaid):
+        return False
+    for quota, workflow, accounts in spending.spender_accounts(state, spender):
+        rises = whole if workflow else unpaid
+        if rises and _add_rises(state, accounts, rises, sign):
             _store(state, quota, workflow, accounts)
+    return True
 
 
 def tally_surcharge(state: State, replacement: int, sign: int) -> None:
     """Commit (+1) or release (-1) what an uncharged replacement will cost above its original."""
     if not (state.budgets.cost_rows and state.rules.paid_migrations):
         return
-    rises = price_rises.allocation_rises(state, replacement)
-    tally_rises(state, spending.allocation_spender(state, replacement), rises, sign)
-    if rises and sign < 0:
+    spender = spending.allocation_spender(state, replacement)
+    find_rises = partial(price_rises.allocation_rises, state, replacement)
+    if _tally_rises(state, spender, find_rises, sign) and sign < 0:
         invalidation.wake_all_soon(state)
 
 
@@ -173,8 +236,8 @@ def move_commitments(state: State, row: int, old_term: commitments.Term) -> None
         commitments.update(state, workflow, accounts, loads, term)
         state.budgets.review_stops(quota, workflow, state.now_ms)
     parts = state.allocations.parts(row)
-    tally_rises(state, spender, price_rises.scheduled_rises(state, parts, term), +1)
-    tally_rises(state, spender, price_rises.scheduled_rises(state, parts, old_term), -1)
+    _tally_scheduled(state, spender, parts, term, +1)
+    _tally_scheduled(state, spender, parts, old_term, -1)
 
 
 def recount_commitments(state: State, quotas: Iterable[int]) -> None:
@@ -192,6 +255,10 @@ def restore_commitments(state: State) -> None:
         for account in budgets.stored(quota, workflow):
             if account.budget.kind == COST:
                 account.add_rises(rises, +1)
+    for quota, costs in window_costs.collect(state, budgets.by_row).items():
+        for account in budgets.stored(quota):
+            if account.pays_for_windows:
+                account.add_windows([rise for cost in costs for rise in cost.rises], +1)
     recount_commitments(state, budgets.by_row)
     budgets.sparing_reviews.clear()
 
@@ -205,6 +272,15 @@ def adopt_rules_13(state: State) -> None:
             _mark_uneven(state, quota, workflow, [budgets.find(quota, key, workflow)])
     invalidation.on_matching_changed(state)  # Requests are priced on other nodes.
     invalidation.wake_all(state)
+
+
+def adopt_reservations(state: State) -> None:
+    """Charge the reservations that earlier rules booked. A budget that they exhaust preempts nothing."""
+    paying = sorted(window_costs.collect(state, state.budgets.by_row))
+    with ExitStack() as stack:
+        for quota in paying:
+            stack.enter_context(sparing_open_ended_work(state, state.quotas.names[quota]))
+        recount(state, paying)
 
 
 def apply_prices(state: State, from_ms: int) -> None:
@@ -227,16 +303,26 @@ def recount(state: State, quotas: Iterable[int], since_ms: int = 0) -> None:
     """
     invalidation.on_call_budgets_changed(state)
     budgeted = sorted(filter(state.budgets.by_row.__contains__, quotas))
+    windows = window_costs.collect(state, budgeted)
     with _marking_growth(state, budgeted):
         for quota in work.counted(budgeted, 2):
             if spending.has_tallies(state, quota):
-                _recount_loads(state, quota, since_ms)
+                costs = windows.get(quota, ())
+                _recount_loads(state, quota, sum(cost.load for cost in costs), since_ms)
+                _recount_windows(state, quota, [rise for cost in costs for rise in cost.rises])
         _recount_rises(state, budgeted)
         recount_commitments(state, budgeted)
 
 
-def _recount_loads(state: State, quota: int, since_ms: int) -> None:
-    for name, loads in work.counted(spending.count_loads(state, quota).items(), 5):
+def _recount_windows(state: State, quota: int, rises: Sequence[Rise]) -> None:
+    paying = [each for each in state.budgets.stored(quota) if each.pays_for_windows]
+    for account in paying:
+        account.windows = None
+    _add_windows(state, paying, rises, +1)
+
+
+def _recount_loads(state: State, quota: int, reserved: int, since_ms: int) -> None:
+    for name, loads in work.counted(spending.count_loads(state, quota, reserved).items(), 5):
         for _, workflow, accounts in state.budgets.covering((quota,), name):
             if workflow == name and loads != [each.load for each in accounts]:
                 _set_loads(state, quota, workflow, accounts, loads, since_ms)

@@ -376,6 +376,8 @@ def _is_affordable(state: State, charge: checks.Charge, chain: list[int], grants
             is_rate = is_spent and rate_period_ms(account.budget.kind)
             if is_rate or duration_ms > account.budget.longest_ms:
                 return False
+            if account.windows and charge.until_ms > account.ends_ms:
+                return False
             # Outside UTC, a run that outlasts the next period can commit more than twice its cost.
             if account.budget.period in account.calendar.carried:
                 next_end_ms = account.period_end_ms(account.period_end_ms(state.now_ms))

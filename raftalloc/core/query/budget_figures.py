@@ -22,6 +22,7 @@ def budget_figures(
     committed = held = held_for_calls(state, row, workflow, account.budget.kind) // SECOND_MS
     if (
         account.rises
+        or account.windows
         or account.call_commitments
         or (account.commitments and account.commitments.rate)
     ):

@@ -12,7 +12,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.decide.allocations import to_queued
-from raftalloc.core.decide.reservations.lifecycle import build_planner, limit_protection
+from raftalloc.core.decide.reservations.lifecycle import admit, build_planner
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Reserve
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, base_kind
@@ -37,6 +37,7 @@ from raftalloc.core.query.unready_nodes import (
 from raftalloc.core.quota import checks, durations
 from raftalloc.core.scheduler.capacity_waits.waits import expected_to_end
 from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.scheduler.reservations.booking.budgets import check_booking
 from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
 from raftalloc.core.scheduler.reservations.draws import overruns
 from raftalloc.core.state.fleet.matrix import exact_sum
@@ -62,12 +63,13 @@ def add_rejection_details(
         rejection = with_hidden_cause(state, command, envelope.origin, rejection)
     if isinstance(command, Reserve):
         rejection = with_reservation_taints(state, command, rejection)
-    if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
+    lacks_budget = rejection.code == rejections.BUDGET_EXCEEDED
+    if isinstance(command, Reserve) and rejections.may_fit_later(rejection) and not lacks_budget:
         rejection = _with_earliest_start(state, command, envelope.origin.principal, rejection)
         rejection = _with_tentative(state, command, envelope.origin.principal, rejection, view)
     if isinstance(command, Allocate) and rejection.code == rejections.UNSATISFIABLE:
         rejection = _with_reserved_nodes(state, command, envelope.origin.principal, rejection)
-    if rejection.code == rejections.BUDGET_EXCEEDED:
+    if lacks_budget:
         spender = getattr(command, "caller", command)
         return with_budget_details(state, spender, envelope.origin.principal, rejection)
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
@@ -150,7 +152,7 @@ def _with_earliest_start(
     if command.earliest or rejection.field == "name" or isinstance(planner, Rejection):
         return rejection
     plan = planner.earliest(max(command.start_ms, state.now_ms))
-    if isinstance(plan, Rejection):
+    if isinstance(plan, Rejection) or check_booking(state, command, plan):
         return rejection
     return replace(
         rejection, numbers=(*rejection.numbers, (rejections.EARLIEST_START, plan.start_ms))
@@ -170,7 +172,7 @@ def _with_tentative(
     planner = build_planner(state, tentative, principal)
     if isinstance(planner, Rejection):
         return rejection
-    plan = limit_protection(state, tentative, planner.at(command.start_ms), principal)
+    plan = admit(state, tentative, planner.at(command.start_ms), principal)
     if isinstance(plan, Rejection):
         return rejection
     get = state.allocations.get

@@ -1,7 +1,8 @@
 """Check the budgets for an extension or a migration, as `checks.check_budgets` does for a grant."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -24,39 +25,45 @@ _MOVE_FIELDS: Final = {"duration_ms": "to", "workflow_id": "to.workflow_id"}
 
 def check_extension(state: State, row: int, extension_ms: int) -> Rejection | None:
     """Reject extra time that a budget cannot pay."""
+    return _check(state, row, partial(_extension_charge, state, row, extension_ms))
+
+
+def _extension_charge(
+    state: State, row: int, extension_ms: int, prepaid: tuple[int, ...]
+) -> Charge | None:
     get = state.allocations.get
     new_ends_ms = get(row, "ends_ms") + extension_ms
     # Charge the extra time as if it began now: only its length matters.
     charge = replace(
         _empty_charge(state, row, state.now_ms + extension_ms),
         extends_ms=get(row, "ends_ms") - get(row, "granted_ms"),
+        extends_from_ms=get(row, "ends_ms") - state.now_ms,
     )
     if state.is_uncharged(row):
-        return _check_replacement_extension(state, row, charge, new_ends_ms)
-    parts = state.allocations.parts(row)
-    charge = replace(
+        return _replacement_extension_charge(state, row, charge, new_ends_ms, prepaid)
+    parts = spending.unpaid_parts(state.allocations.parts(row), prepaid)
+    return replace(
         charge,
         parts=tuple((kind, amount) for kind, amount, _ in parts),
         token=get_budget_token(state, row),
         candidates=Candidates(node=get(row, "node")),
         price=_price_until(state, parts, new_ends_ms) if state.rules.scheduled_prices else None,
     )
-    return _check(state, row, charge)
 
 
-def _check_replacement_extension(
-    state: State, row: int, charge: Charge, new_ends_ms: int
-) -> Rejection | None:
-    """Check the cost of a dearer replacement. The original, which is extended too, answers for the rest."""
+def _replacement_extension_charge(
+    state: State, row: int, charge: Charge, new_ends_ms: int, prepaid: tuple[int, ...]
+) -> Charge | None:
+    """Return the cost of a dearer replacement. The original, which is extended too, answers for the rest."""
     if not state.rules.paid_migrations:
         return None
-    original = price_rises.original_parts(state, row)
-    replacement = state.allocations.parts(row)
+    original = spending.unpaid_parts(price_rises.original_parts(state, row), prepaid)
+    replacement = spending.unpaid_parts(state.allocations.parts(row), prepaid)
     surcharge = price_rises.move_surcharge(state, original, replacement, new_ends_ms)
     if not surcharge:
         return None
     load, rise = _price_until(state, original, new_ends_ms)
-    return _check(state, row, replace(charge, price=KnownPrice(load + surcharge, rise + surcharge)))
+    return replace(charge, price=KnownPrice(load + surcharge, rise + surcharge))
 
 
 def check_move(
@@ -68,15 +75,21 @@ def check_move(
     """
     if not _may_cost_more(state, row):
         return None
+    rejection = _check(state, row, partial(_move_charge, state, row, replacement, members))
+    return rejection and replace(rejection, field=_MOVE_FIELDS[rejection.field])
+
+
+def _move_charge(
+    state: State, row: int, replacement: Sequence[Part], members: int, prepaid: tuple[int, ...]
+) -> Charge | None:
     until_ms = commitments.allocation_term(state, row).committed_until(COST)
-    original = state.allocations.parts(row)
+    original = spending.unpaid_parts(state.allocations.parts(row), prepaid)
+    replacement = spending.unpaid_parts(replacement, prepaid)
     surcharge = price_rises.move_surcharge(state, original, replacement, until_ms)
     if not surcharge:
         return None
     price = KnownPrice(surcharge, surcharge)
-    charge = replace(_empty_charge(state, row, until_ms), members=members, price=price)
-    rejection = _check(state, row, charge)
-    return rejection and replace(rejection, field=_MOVE_FIELDS[rejection.field])
+    return replace(_empty_charge(state, row, until_ms), members=members, price=price)
 
 
 def _check_node(state: State, row: int, node: int, members: int) -> Rejection | None:
@@ -130,7 +143,16 @@ def _empty_charge(state: State, row: int, until_ms: int) -> Charge:
     )
 
 
-def _check(state: State, row: int, charge: Charge) -> Rejection | None:
+def _check(
+    state: State, row: int, build: Callable[[tuple[int, ...]], Charge | None]
+) -> Rejection | None:
+    """`build` returns the charge without some prepaid columns, or None if there is none."""
+    charge = build(())
+    if prepaid := spending.prepaid_columns(state, row):
+        nothing = _empty_charge(state, row, 0)
+        charge = replace(charge or nothing, unpaid=build(prepaid) or nothing)
+    if charge is None:
+        return None
     chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
     shortfall = next(checks.check_budgets(state, charge, chain), None)
     return checks.to_rejection(state, shortfall) if shortfall else None

@@ -50,17 +50,20 @@ def scheduled_rises(state: State, parts: Sequence[Part], term: commitments.Term)
     return rises
 
 
-def allocation_rises(state: State, row: int) -> list[Rise]:
-    """Return an allocation's scheduled rises or, for a migration's replacement, its surcharge."""
-    allocations = state.allocations
-    parts = allocations.parts(row)
+def allocation_rises(state: State, row: int, prepaid: tuple[int, ...]) -> list[Rise]:
+    """Return an allocation's scheduled rises or, for a migration's replacement, its surcharge.
+
+    The kinds in `prepaid` are left out.
+    """
+    parts = spending.unpaid_parts(state.allocations.parts(row), prepaid)
     term = commitments.allocation_term(state, row)
     if not state.is_uncharged(row):
         return scheduled_rises(state, parts, term)
     ends_ms = term.committed_until(COST)
     if not (ends_ms and state.rules.paid_migrations):
         return []
-    surcharge = move_surcharge(state, original_parts(state, row), parts, ends_ms)
+    original = spending.unpaid_parts(original_parts(state, row), prepaid)
+    surcharge = move_surcharge(state, original, parts, ends_ms)
     return [Rise(surcharge, term.granted_ms, ends_ms)] if surcharge else []
 
 
@@ -76,11 +79,14 @@ def collect(state: State, quotas: Collection[int]) -> dict[tuple[int, str], list
     for row in work.counted(
         sorted(rows.tolist(), key=lambda row: state.allocations.get(row, "id")), 20
     ):
-        rises = allocation_rises(state, row)
+        whole = allocation_rises(state, row, ())
+        prepaid = spending.prepaid_columns(state, row)
+        unpaid = allocation_rises(state, row, prepaid) if prepaid else whole
         chain = filter(quotas.__contains__, state.quotas.chain(state.allocations.get(row, "quota")))
         for quota, workflow, accounts in (
-            spending.allocation_accounts(state, chain, row) if rises else ()
+            spending.allocation_accounts(state, chain, row) if whole or unpaid else ()
         ):
-            if any(each.budget.kind == COST for each in accounts):
+            rises = whole if workflow else unpaid
+            if rises and any(each.budget.kind == COST for each in accounts):
                 found.setdefault((quota, workflow), []).extend(rises)
     return found

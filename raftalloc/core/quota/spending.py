@@ -34,11 +34,28 @@ _TOKEN_WEIGHTS: Final = dict.fromkeys((*TOKEN_DIMENSIONS, *COSTED), SECOND_MS)
 
 
 class Spender(NamedTuple):
-    """The names that select an allocation's accounts. Only workflow budgets need the last two."""
+    """The names that select an allocation's accounts. Only workflow budgets need the workflow and tenant.
+
+    `prepaid` has its `prepaid_columns`.
+    """
 
     quota: int
     workflow_id: str = ""
     tenant: str = ""
+    prepaid: tuple[int, ...] = ()
+
+
+def prepaid_columns(state: State, row: int) -> tuple[int, ...]:
+    """Return the kinds of a draw that the cost budgets of quotas pay for through its reservation."""
+    reservations = state.reservations.by_id
+    if not (reservations and state.rules.reservations_spend):
+        return ()
+    reservation = reservations.get(state.allocations.get(row, "reservation_id"))
+    return tuple(map(state.kinds.column, reservation.remaining)) if reservation else ()
+
+
+def unpaid_parts(parts: Sequence[Part], prepaid: tuple[int, ...]) -> Sequence[Part]:
+    return [part for part in parts if part[0] not in prepaid] if prepaid else parts
 
 
 def covered_kinds(state: State, kind: str) -> list[str]:
@@ -78,14 +95,15 @@ def allocation_accounts(
 
 def allocation_spender(state: State, row: int) -> Spender:
     quota = state.allocations.get(row, "quota")
+    prepaid = prepaid_columns(state, row)
     if not state.budgets.workflows:
-        return Spender(quota)
-    return Spender(quota, allocation_workflow(state, row), allocation_tenant(state, row))
+        return Spender(quota, "", "", prepaid)
+    return Spender(quota, allocation_workflow(state, row), allocation_tenant(state, row), prepaid)
 
 
 def spender_accounts(state: State, spender: Spender) -> Iterator[tuple[int, str, list[Account]]]:
     """Yield the accounts of a spender, like `tenant_accounts`."""
-    quota, workflow_id, tenant = spender
+    quota, workflow_id, tenant, _ = spender
     return tenant_accounts(state, state.quotas.chain(quota), workflow_id, tenant)
 
 
@@ -95,13 +113,15 @@ def allocation_workflow(state: State, row: int) -> str:
 
 def allocation_load(state: State, row: int, account: Account) -> int:
     """Return an allocation's amount of a budget's kind, or its scaled cost per millisecond."""
-    return load_of(state, state.allocations.parts(row), account)
+    return load_of(state, state.allocations.parts(row), account, prepaid_columns(state, row))
 
 
-def load_of(state: State, parts: Sequence[Part], account: Account) -> int:
+def load_of(state: State, parts: Sequence[Part], account: Account, prepaid: tuple[int, ...]) -> int:
     if account.budget.kind != COST:
         columns = state.budgets.columns_of(account)
         return sum(amount for column, amount, _ in parts if column in columns)
+    if prepaid and account.pays_for_windows:
+        parts = unpaid_parts(parts, prepaid)
     return cost_load(state, parts, state.budgets.prices.resources)
 
 
@@ -138,29 +158,37 @@ def subtree_allocations(state: State, quota: int) -> Column:
 
 
 def subtree_load(state: State, quota: int, kind: str) -> int:
-    """Return the load that a budget of `kind` would have on a quota. O(live allocations) for cost."""
+    """Return the load that allocations would put on a quota's budget of `kind`. O(live allocations) for cost."""
     if kind != COST:
         columns = map(state.kinds.column, covered_kinds(state, kind))
         return sum(state.quotas.used.item(quota, column) for column in columns if column >= 0)
     prices = state.budgets.prices.resources
     rows = work.counted(state.charged_rows(subtree_allocations(state, quota)).tolist(), 15)
-    return sum(cost_load(state, state.allocations.parts(row), prices) for row in rows)
+    unpaid = (
+        unpaid_parts(state.allocations.parts(row), prepaid_columns(state, row)) for row in rows
+    )
+    return sum(cost_load(state, parts, prices) for parts in unpaid)
 
 
-def count_loads(state: State, quota: int) -> dict[str, list[int]]:
-    """Sum the loads of a quota's accounts, under "", and of its workflows' accounts."""
+def count_loads(state: State, quota: int, reserved: int) -> dict[str, list[int]]:
+    """Sum the loads of a quota's accounts, under "", and of its workflows' accounts.
+
+    `reserved` is the load of its reservations.
+    """
     budgets = state.budgets
     loads = {
         name: [0] * len(budgets.stored(quota, name))
         for name in ("", *budgets.workflows.get(quota, ()))
     }
+    loads[""] = [reserved * each.pays_for_windows for each in budgets.stored(quota)]
     for row in work.counted(state.charged_rows(subtree_allocations(state, quota)).tolist(), 15):
+        prepaid = prepaid_columns(state, row)
         for _, workflow, accounts in allocation_accounts(state, (quota,), row):
             sums = loads.setdefault(workflow, [0] * len(accounts))
             parts = state.allocations.parts(row)
             for position, account in enumerate(accounts):
                 if is_tallied(workflow, account):
-                    sums[position] += load_of(state, parts, account)
+                    sums[position] += load_of(state, parts, account, prepaid)
     return loads
 
 

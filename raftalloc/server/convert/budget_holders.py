@@ -1,9 +1,11 @@
-"""Find the allocations that hold the largest parts of a budget's commitment.
+"""Find the allocations and reservations that hold the largest parts of a budget's commitment.
 
 An account keeps only totals. So the allocations are ranked by an estimate that is computed on whole
 columns, and the core's own rule then gives the amounts of the first few.
 """
 
+from collections import Counter
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
@@ -14,9 +16,9 @@ from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO
 from raftalloc.core.model.quotas.periods import COST, LIFETIME, ROLLING, rate_period_ms
 from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW, SECOND_MS
 from raftalloc.core.model.scheduling.saved_request import decode_saved_request
-from raftalloc.core.quota import commitments, price_rises, spending
+from raftalloc.core.quota import commitments, price_rises, spending, window_costs
 from raftalloc.core.state.quotas.commitments import Commitments
-from raftalloc.core.state.quotas.rises import create_rises
+from raftalloc.core.state.quotas.rises import Rise, create_rises
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -35,27 +37,40 @@ _CANDIDATES_MAX: Final = 30
 
 
 class Holder(NamedTuple):
-    """An allocation, and the unit-seconds of a budget that it has committed."""
+    """An allocation or a reservation, and the unit-seconds of a budget that it has committed."""
 
     allocation_id: int
     agent_id: str
     workflow_id: str
     committed: int
     ends_ms: int
+    reservation_id: int = 0
 
 
 class BudgetHolders:
-    """The allocations with an end in one quota's subtree. Use a new one after the state has changed."""
+    """The allocations and windows with an end in one quota's subtree. Use a new one after the state has changed."""
 
     def __init__(self, state: State, quota: int, view: TenantView | None, now_ms: int) -> None:
         self._state = state
         self._view = view
         self._now_ms = now_ms
         self._rows = state.charged_rows(commitments.timed_allocations(state, (quota,)))
-        self._by_kind: dict[str, tuple[Floats, Column]] = {}
+        self._quota = quota
+        self._by_kind: dict[tuple[str, bool], tuple[Floats, Column]] = {}
 
     def largest(self, owner: int, account: Account, workflow: str = "") -> tuple[list[Holder], int]:
         """Return the largest holders of a budget of the quota or of an ancestor, and how many more there are."""
+        holders, count = self._largest_allocations(owner, account, workflow)
+        windows = self._windows(account) if account.pays_for_windows else []
+        holders += windows
+        holders.sort(key=lambda each: (-each.committed, each.allocation_id or each.reservation_id))
+        listed = list(islice(filter(self._is_visible, holders), HOLDERS_LISTED_MAX))
+        return listed, count + len(windows) - len(listed)
+
+    def _largest_allocations(
+        self, owner: int, account: Account, workflow: str
+    ) -> tuple[list[Holder], int]:
+        """Return the candidates, and the number of allocations that have committed anything."""
         if not (account.commitments and len(self._rows)):
             return [], 0
         estimates = self._estimate(account)
@@ -66,15 +81,42 @@ class BudgetHolders:
         if count > _CANDIDATES_MAX:
             holding = holding[np.argpartition(-estimates[holding], _CANDIDATES_MAX)]
         candidates = work.counted(self._rows[holding[:_CANDIDATES_MAX]].tolist(), 40)
-        holders = [self._describe(row, account) for row in candidates]
-        holders.sort(key=lambda each: (-each.committed, each.allocation_id))
-        listed = list(filter(self._is_visible, holders))[:HOLDERS_LISTED_MAX]
-        return listed, count - len(listed)
+        return [self._describe(row, account) for row in candidates], count
+
+    def _windows(self, account: Account) -> list[Holder]:
+        """Return a holder for each window, with all its nodes."""
+        state = self._state
+        totals: Counter[int] = Counter()
+        for _, reservation in work.counted(window_costs.paid_by(state, (self._quota,)), 30):
+            totals[reservation.group_id] += self._committed(
+                account, *window_costs.window_cost(state, reservation)
+            )
+        holders = []
+        for group_id, total in totals.items():
+            booking = state.reservations.groups[group_id].first.event
+            if committed := total // (SCALED_PER_PICO * SECOND_MS):
+                owner = booking.agent_id, booking.workflow_id
+                holders.append(Holder(0, *owner, committed, booking.end_ms, group_id))
+        return holders
+
+    def _committed(
+        self, account: Account, load: int, start_ms: int, end_ms: int, rises: list[Rise]
+    ) -> int:
+        """Return what some work has committed to the account's period, in the scale of its load."""
+        totals = Commitments(account.budget, account.calendar)
+        totals.add(load, start_ms, end_ms)
+        later = create_rises(account.budget, account.calendar)
+        for rise in rises:
+            later.add(rise, +1)
+        committed = totals.in_period(min(self._now_ms, account.ends_ms), account.ends_ms)
+        return committed + (later.in_period(account.ends_ms) if rises else 0)
 
     def _is_visible(self, holder: Holder) -> bool:
         """Hide another tenant's draw, which is charged to its reservation's quota."""
         view = self._view
-        return not view or view.sees_owner(find_current_owner(self._state, holder.allocation_id))
+        if not view or holder.reservation_id:
+            return True
+        return view.sees_owner(find_current_owner(self._state, holder.allocation_id))
 
     def _column(self, name: ColumnName, position: int | None = None) -> Column:
         work.spend(len(self._rows) // 50)
@@ -84,9 +126,10 @@ class BudgetHolders:
 
     def _estimate(self, account: Account) -> Floats:
         budget = account.budget
-        if budget.kind not in self._by_kind:
-            self._by_kind[budget.kind] = self._loads(account), self._ends(budget.kind)
-        loads, ends_ms = self._by_kind[budget.kind]
+        key = budget.kind, account.pays_for_windows
+        if key not in self._by_kind:
+            self._by_kind[key] = self._loads(account), self._ends(budget.kind)
+        loads, ends_ms = self._by_kind[key]
         until_ms = np.full(len(loads), account.ends_ms)
         if budget.period in (ROLLING, LIFETIME):
             until_ms = np.maximum(until_ms, self._column("granted_ms") + budget.longest_ms)
@@ -115,6 +158,8 @@ class BudgetHolders:
         counts = self._column("kind_count")
         for position in range(counts.max()):
             is_part = counts > position
+            if account.pays_for_windows:
+                is_part &= ~self._is_prepaid(position)
             kinds = self._column("kinds", position)[is_part]
             if account.budget.kind == COST:
                 weights = self._prices(kinds, self._column("suppliers", position)[is_part])
@@ -122,6 +167,19 @@ class BudgetHolders:
                 weights = np.isin(kinds, self._state.budgets.columns_of(account)).astype(np.float64)
             loads[is_part] += weights * self._column("amounts", position)[is_part]
         return loads
+
+    def _is_prepaid(self, position: int) -> Mask:
+        """Return which allocations have a part at this position that their reservation pays for."""
+        state = self._state
+        kind_count = len(state.kinds)
+        drawn_from = self._column("reservation_id")
+        _, firsts = np.unique(drawn_from, return_index=True)
+        prepaid = [
+            drawn_from[first] * kind_count + column
+            for first in work.counted(firsts.tolist(), 5)
+            for column in spending.prepaid_columns(state, int(self._rows[first]))
+        ]
+        return np.isin(drawn_from * kind_count + self._column("kinds", position), prepaid)
 
     def _prices(self, kinds: Column, suppliers: Column) -> Floats:
         """Return the highest present or scheduled price of each kind on its supplier."""
@@ -163,14 +221,12 @@ class BudgetHolders:
         budget = account.budget
         term = commitments.allocation_term(state, row)
         ends_ms = term.committed_until(budget.kind)
-        totals = Commitments(budget, account.calendar)
-        totals.add(spending.allocation_load(state, row, account), term.granted_ms, ends_ms)
-        committed = totals.in_period(min(self._now_ms, account.ends_ms), account.ends_ms)
+        load = spending.allocation_load(state, row, account)
+        prepaid = spending.prepaid_columns(state, row) if account.pays_for_windows else ()
+        rises = price_rises.allocation_rises(state, row, prepaid) if budget.kind == COST else []
+        committed = self._committed(account, load, term.granted_ms, ends_ms, rises)
         if budget.kind == COST:
-            rises = create_rises(budget, account.calendar)
-            for rise in price_rises.allocation_rises(state, row):
-                rises.add(rise, +1)
-            committed = (committed + rises.in_period(account.ends_ms)) // SCALED_PER_PICO
+            committed //= SCALED_PER_PICO
         return Holder(
             state.allocations.get(row, "id"),
             state.strings.text(state.allocations.get(row, "agent")),

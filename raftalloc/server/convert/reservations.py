@@ -103,6 +103,8 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     nodes = validation.int_in_range("nodes", request.nodes or 1, 1, NODES_MAX)
     if request.owner and not request.name:
         raise InvalidRequest("owner", "applies only to a named reservation", "set name too")
+    constraints = requests.parse_constraints(request.constraints)
+    requests.check_selector_size(request)
     return commands.Reserve(
         agent_id=agent_id,
         agent_type=agent_type,
@@ -112,7 +114,7 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         start_ms=validation.time_ms("start_ms", request.start_ms),
         duration_ms=duration_ms,
         gpu_models=models,
-        constraints=requests.parse_constraints(request.constraints),
+        constraints=constraints,
         pool=validation.optional_name("pool", request.pool),
         nodes=commands.ALL_NODES if request.all_nodes else nodes,
         earliest=request.earliest,

@@ -8,6 +8,7 @@ from raftalloc.core.model.accounting.pricing import SCALED_PER_PICO
 from raftalloc.core.model.commands import CommandEnvelope, CountEarlierSpending
 from raftalloc.core.model.quotas.periods import COST
 from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.quota import window_costs
 from raftalloc.core.quota.spending import subtree_load
 from raftalloc.server.past_spending import NewBudget, Totals, list_incomplete
 
@@ -67,7 +68,7 @@ class SimulatedBudgets:
         return [total + self._simulated(budget, from_ms) for from_ms, total in pairs]
 
     def _simulated(self, budget: NewBudget, from_ms: int) -> int:
-        """Return the unit-seconds that the fork's allocations have spent since a time."""
+        """Return the unit-seconds that the fork's allocations and reservations have spent since a time."""
         changes = [*self._loads[budget.quota, budget.kind], (budget.at_ms, 0)]
         spent = sum(
             load * max(0, min(end_ms, budget.at_ms) - max(start_ms, from_ms))
@@ -79,4 +80,7 @@ class SimulatedBudgets:
         state = self._fork.state
         for (quota, kind), changes in self._loads.items():
             row = state.quotas.row(quota)
-            changes.append((self._fork.now_ms, subtree_load(state, row, kind) if row >= 0 else 0))
+            load = subtree_load(state, row, kind) if row >= 0 else 0
+            if kind == COST:
+                load += window_costs.subtree_load(state, row)
+            changes.append((self._fork.now_ms, load))

@@ -4,10 +4,12 @@ import pytest
 
 from raftalloc import InvalidRequest
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1.reservations_pb2 import ReserveRequest
 from raftalloc.core.evolve.housekeeping import CACHED_SELECTOR_CHARACTERS_MAX
 from raftalloc.core.model import commands, nested
 from raftalloc.core.model.events import Granted
 from raftalloc.server.convert.requests import SELECTOR_BYTES_MAX, parse_allocate
+from raftalloc.server.convert.reservations import parse_reserve
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -56,3 +58,17 @@ def test_caches_forget_large_requests_that_have_ended():
         harness.release(harness.last_events(Granted)[0].allocation_id)
     assert len(harness.state.caches.demands) <= capacity
     assert nested.encode_nested.cache_info().currsize <= 2 * capacity
+
+
+@pytest.mark.parametrize(
+    "fields", [{"earliest": True}, {"on_trigger": "go"}, {"id": 7, "start_ms": 1}]
+)
+def test_reservations_and_their_changes_have_the_same_limit(fields):
+    def reserve(*constraints):
+        settings = {"resources": {"cpu": 1}, "duration_ms": 1_000, "constraints": constraints}
+        return parse_reserve(ReserveRequest(workflow_id="w", **settings, **fields))
+
+    assert reserve(exclusions(64, 63)).constraints
+    with pytest.raises(InvalidRequest, match=f"maximum is {SELECTOR_BYTES_MAX}") as raised:
+        reserve(exclusions(64, 250))
+    assert raised.value.field == "constraints"

@@ -272,12 +272,12 @@ def _budget_owner(name: str, usage: quotas_pb2.BudgetUsage) -> str:
 
 
 def print_holders(quota: quotas_pb2.QuotaUsage) -> None:
-    """Print the allocations that hold each budget's commitment."""
+    """Print the allocations and reservations that hold each budget's commitment."""
     for usage in _budgets_of(quota):
         kind = usage.budget.kind
         rest = []
         if usage.holders_left_out:
-            rest.append(output.pluralize(usage.holders_left_out, "more allocation"))
+            rest.append(output.pluralize(usage.holders_left_out, "more holder"))
         if usage.calls_unit_s:
             rest.append(f"API calls, with {_format_budget_amount(kind, usage.calls_unit_s)}")
         if not (usage.holders or rest):
@@ -286,12 +286,12 @@ def print_holders(quota: quotas_pb2.QuotaUsage) -> None:
         output.print_wrapped(
             f"{_format_budget_amount(kind, usage.committed_unit_s)} committed of "
             f"{kind}={format_budget(usage.budget)} ({_budget_owner(quota.agent_type, usage)})",
-            note=f"allocations outside {quota.agent_type} are not listed" if usage.quota else "",
+            note=f"holders outside {quota.agent_type} are not listed" if usage.quota else "",
         )
         rows = [
             (
-                str(each.allocation_id),
-                each.agent_id,
+                str(each.allocation_id or f"reservation {each.reservation_id}"),
+                each.agent_id or EMPTY_CELL,
                 each.workflow_id or EMPTY_CELL,
                 _format_budget_amount(kind, each.committed_unit_s),
                 output.format_relative_time(each.ends_ms),

@@ -5,7 +5,7 @@ result. `templates` handles the reservations that are booked later, and `guarant
 A booking plan has one reservation slot for each node.
 """
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 
 from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision, to_queued
@@ -46,6 +46,7 @@ from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.scheduler.backfill.planning import plan_all_lanes_ahead
 from raftalloc.core.scheduler.grants import ensure_quota
 from raftalloc.core.scheduler.order.overdue import overdue_slots
+from raftalloc.core.scheduler.reservations.booking.budgets import check_booking
 from raftalloc.core.scheduler.reservations.booking.search import (
     Plan,
     Planner,
@@ -58,7 +59,7 @@ from raftalloc.core.state.root import State
 
 
 def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
-    """Book a reservation if quota and capacity allow it.
+    """Book a reservation if quota, capacity and budgets allow it.
 
     It starts at `start_ms` (0 for now), or with `earliest` at the first time from then on that fits.
     """
@@ -73,7 +74,7 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     planner = build_planner(state, command, origin.principal)
     if isinstance(planner, Rejection):
         return planner
-    plan = limit_protection(state, command, plan_window(state, planner, command), origin.principal)
+    plan = admit(state, command, plan_window(state, planner, command), origin.principal)
     if isinstance(plan, Rejection):
         return plan
     reservation_id = yield from book(state, command, plan, origin.principal)
@@ -133,16 +134,24 @@ def build_planner(
     return Planner(state, command, demand, evictable, tenant, template_id or state.next_id)
 
 
-def limit_protection(
-    state: State, command: Reserve, plan: Plan | Rejection, principal: str
+def admit(
+    state: State,
+    command: Reserve,
+    plan: Plan | Rejection,
+    principal: str,
+    replaced: Sequence[Reservation] = (),
 ) -> Plan | Rejection:
-    """Return the plan, or a rejection if it exceeds the principal's limit on reserved time.
+    """Return the plan, or a rejection if it exceeds the principal's limit on reserved time or a cost budget.
 
-    Reserved work is protected from preemption, hence the name. See `access.protection`.
+    `replaced` has the bookings that were ended for it.
     """
     if isinstance(plan, Rejection):
         return plan
-    return protection.check_window(state, command, principal, (plan.start_ms, plan.end_ms)) or plan
+    return (
+        protection.check_window(state, command, principal, (plan.start_ms, plan.end_ms))
+        or check_booking(state, command, plan, replaced)
+        or plan
+    )
 
 
 def book(

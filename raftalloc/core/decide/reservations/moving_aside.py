@@ -17,6 +17,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.events import ReservationMoved
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.reservations import window_capacity
+from raftalloc.core.scheduler.reservations.booking.budgets import can_afford_moves
 from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
 from raftalloc.core.state.reservations.bookings import (
     Booking,
@@ -184,7 +185,7 @@ class _Arrangement:
         new_nodes = self._new_nodes.setdefault(reservation.group_id, [])
         capacity.free[new_nodes] = 0
         moved = plan_move(state, reservation, leaving, capacity=capacity)
-        if moved is None:
+        if moved is None or not can_afford_moves(state, [*self.moves, moved]):
             return False
         event = replace(
             reservation.event,

@@ -13,13 +13,14 @@ becomes a template too, under the ID that it had.
 from collections.abc import Iterator
 from dataclasses import replace
 
+from raftalloc.core.access import protection
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.reservations import early_close, in_place, templates
 from raftalloc.core.decide.reservations.ending import end_group
 from raftalloc.core.decide.reservations.lifecycle import (
+    admit,
     book,
     build_planner,
-    limit_protection,
     plan_overdue_starts,
     plan_window,
 )
@@ -30,6 +31,7 @@ from raftalloc.core.model.commands import Origin, Reserve
 from raftalloc.core.model.events import REPLACED, Event, ReservationDefined
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.scheduler.reservations.booking.budgets import check_booking
 from raftalloc.core.scheduler.reservations.booking.search import Plan
 from raftalloc.core.state.reservations.definitions import find_definition
 from raftalloc.core.state.reservations.table import Reservation
@@ -79,7 +81,7 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
         _rebook(state, outdated, reservation_id)
     )  # While their at-risk records still exist.
     yield from end_group(state, outdated, REPLACED)
-    plan = _plan_window(state, command, owner) if is_single_window else None
+    plan = _plan_window(state, command, owner, outdated) if is_single_window else None
     if isinstance(plan, Rejection):
         if old and needs_template:
             yield old
@@ -115,9 +117,11 @@ def _change_in_place(
     if isinstance(change, Rejection):
         return change
     if end_ms > old_end_ms:
-        limited = limit_protection(state, command, change.added, owner)
-        if isinstance(limited, Rejection):
-            return limited
+        window = change.added.start_ms, change.added.end_ms
+        if rejection := protection.check_window(state, command, owner, window):
+            return rejection
+    if rejection := check_booking(state, command, change.added, group, change.kept):
+        return rejection
     if old.reservation_id in state.templates.by_id:
         yield templates.build_defined_event(state, command, old.reservation_id, owner)
     if end_ms != old_end_ms:
@@ -184,12 +188,14 @@ def _check_window(state: State, command: Reserve) -> Rejection | None:
     return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
 
 
-def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection:
+def _plan_window(
+    state: State, command: Reserve, owner: str, replaced: list[Reservation]
+) -> Plan | Rejection:
     planner = build_planner(state, command, owner)
     if isinstance(planner, Rejection):
         return planner
     plan = plan_window(state, planner, command, _fixed_end_ms(command))
-    return limit_protection(state, command, plan, owner)
+    return admit(state, command, plan, owner, replaced)
 
 
 def _rebook(state: State, bookings: list[Reservation], template_id: int) -> Iterator[Event]:

@@ -33,6 +33,7 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.quota.grant_changes import affordable_nodes
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.model_choices import model_choices, placed_models
+from raftalloc.core.scheduler.reservations.booking import budgets
 from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
 from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
 from raftalloc.core.state.quotas.tenancy import tenant_of
@@ -85,7 +86,9 @@ def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMov
     Placement prefers fixed nodes, so it is enough to place once and check the result.
     """
     moved = plan_move(state, reservation, (reservation.event.node_id,))
-    return None if moved is None or moved.node_id in state.pools.managed else moved
+    if moved is None or moved.node_id in state.pools.managed:
+        return None
+    return moved if budgets.can_afford_moves(state, [moved]) else None
 
 
 def plan_move(
@@ -147,7 +150,7 @@ def place_resources(
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
         waits.subtract_plans(state, free, ahead, *window)
     taken, eligible = _nodes_within_group(state, reservation, demand)
-    affordable = _affordable_to_draws(state, reservation, eligible)
+    affordable = _affordable_nodes(state, reservation, eligible)
     if affordable is not eligible and place_reservation(state, free, demand, taken, affordable):
         eligible = affordable
     placement = place_reservation(state, free, demand, taken, eligible)
@@ -160,10 +163,11 @@ def place_resources(
     return None
 
 
-def _affordable_to_draws(state: State, reservation: Reservation, eligible: Mask) -> Mask:
-    """Leave out the nodes to which a reservation's draws could not afford to follow it."""
+def _affordable_nodes(state: State, reservation: Reservation, eligible: Mask) -> Mask:
+    """Leave out the nodes that a reservation could not afford, or to which its draws could not follow it."""
     if not state.budgets.cost_rows:
         return eligible
+    eligible = budgets.affordable_nodes(state, reservation, eligible)
     draws = state.allocations.by_reservation.get(reservation.event.reservation_id, {})
     for row in work.counted(draws, 5):
         eligible = affordable_nodes(state, row, eligible, len(draws))

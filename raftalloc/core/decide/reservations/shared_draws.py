@@ -22,14 +22,17 @@ from raftalloc.core.model.events import PREEMPTED, Detached, Event
 from raftalloc.core.preemption.eligibility import Gang, Gangs, column, in_victim_order
 from raftalloc.core.preemption.headroom import ALLOCATION_COUNT
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
-from raftalloc.core.quota import checks
+from raftalloc.core.quota import checks, window_costs
 from raftalloc.core.quota.claims import claimed_quota
+from raftalloc.core.quota.commitments import allocation_term
 from raftalloc.core.quota.model_usage import charged_parts
 from raftalloc.core.quota.request_costs import Candidates
-from raftalloc.core.quota.spending import allocation_workflow
+from raftalloc.core.quota.spending import allocation_workflow, prepaid_columns, supplier_price_class
+from raftalloc.core.quota.window_checks import find_shortfall
 from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.requeue import build_requeued_request
 from raftalloc.core.state.quotas.lending import Headroom
+from raftalloc.core.state.quotas.rises import Rise
 from raftalloc.core.state.quotas.tenancy import Agent, agent_of, allocation_tenant
 from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
@@ -144,13 +147,15 @@ def _select_refused(state: State, rows: list[int], at_ms: int) -> dict[int, None
 class _OwnQuotas:
     """The charges that detached draws would add to their own quotas from `at_ms` on.
 
-    Only the quotas that are not above the reservation's count. The others bear the charge already.
+    Only the quotas that are not above the reservation's count. The others bear the charge already, but
+    their cost budgets have paid only until the end of the window.
     """
 
     def __init__(self, state: State, at_ms: int) -> None:
         self._state = state
         self._at_ms = at_ms
         self._taken: Counter[tuple[int, int, Agent | None]] = Counter()
+        self._later_costs: dict[int, dict[int, list[Rise]]] = {}  # By quota row and allocation row.
 
     def try_take(self, row: int) -> bool:
         """Add a draw's charge if every rule allows it, and return whether it did."""
@@ -177,6 +182,13 @@ class _OwnQuotas:
             return False
         if added and check_agent_type(state, charge.agent_type):
             return False
+        if rises := self._later_cost(row):
+            for quota in (each for each in chain if each not in added):
+                taken = (
+                    rise for each in self._later_costs.get(quota, {}).values() for rise in each
+                )
+                if find_shortfall(state, [quota], [*taken, *rises]):
+                    return False
         self.take(row, +1)
         return True
 
@@ -186,6 +198,25 @@ class _OwnQuotas:
             for kind, amount in (*charge.parts, (ALLOCATION_COUNT, 1)):
                 self._taken[quota, kind, None] += sign * amount
                 self._taken[quota, kind, agent_of(self._state, charge)] += sign * amount
+        quotas = self._state.quotas
+        if rises := self._later_cost(row):
+            for quota in quotas.chain(quotas.charged_row(charge.agent_type)):
+                self._later_costs.setdefault(quota, {})[row] = rises if sign > 0 else []
+
+    def _later_cost(self, row: int) -> list[Rise]:
+        """Return what the reserved kinds of a draw with a duration will cost after their window."""
+        state = self._state
+        booking = state.reservations.by_id[state.allocations.get(row, "reservation_id")].event
+        if not window_costs.is_paying(state, booking.agent_type):
+            return []
+        prepaid = prepaid_columns(state, row)
+        parts = [
+            (state.kinds.names[kind], supplier_price_class(state, supplier), amount)
+            for kind, amount, supplier in state.allocations.parts(row)
+            if kind in prepaid
+        ]
+        until_ms = allocation_term(state, row).own_end_ms
+        return window_costs.rises_of(state, [parts], max(booking.end_ms, state.now_ms), until_ms)
 
     def _added_quotas(self, row: int) -> list[int]:
         state = self._state

@@ -24,7 +24,7 @@ from raftalloc.core.access.scope import Scope
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.reservations import moving_aside
 from raftalloc.core.decide.reservations.guarantees import retry_delay_ms
-from raftalloc.core.decide.reservations.lifecycle import book, build_planner, limit_protection
+from raftalloc.core.decide.reservations.lifecycle import admit, book, build_planner
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Origin, Reserve
 from raftalloc.core.model.events import (
@@ -254,7 +254,7 @@ def _book(state: State, template: Template, window_key: int, plan: Plan | Reject
     """Book a plan unless it must give way, or report a rejection that differs from the last one."""
     event = template.event
     command = to_command(template.event)
-    plan = limit_protection(state, command, plan, event.principal)
+    plan = admit(state, command, plan, event.principal)
     if isinstance(plan, Plan) and (brief_wait := _give_way(state, template, window_key, plan)):
         yield brief_wait
     elif isinstance(plan, Plan):

@@ -2,7 +2,8 @@
 
 Each account stores the amount spent up to `as_of_ms` and the constant rate since then. Current
 spending and threshold times follow by integer arithmetic, without polling. Allocations in the
-quota's subtree are charged for their whole lifetime; reserved but unallocated capacity is not.
+quota's subtree are charged for their whole lifetime. Only a quota's cost budget also pays for reserved
+but unallocated capacity.
 Accounts use unit-ms (one canonical unit for one millisecond), as the usage ledger does. Events use
 unit-seconds to fit int64.
 
@@ -37,7 +38,8 @@ from raftalloc.core.model.quotas.periods import (
 )
 from raftalloc.core.model.quotas.quota_spec import PREEMPT, PREEMPT_OPEN_ENDED, Budget
 from raftalloc.core.state.quotas.commitments import Commitments
-from raftalloc.core.state.quotas.rises import Rise, Rises, create_rises
+from raftalloc.core.state.quotas.rises import Rise, Rises, WindowRises, create_rises
+from raftalloc.core.state.quotas.windows import Windows
 
 
 class Waiver(NamedTuple):
@@ -88,6 +90,7 @@ class Account:
         waivers: Those not yet applied because the period has ended. `renew` applies them in the same
             log entry.
         rises: Derived. The commitments above the present load, or None if there are none.
+        windows: Derived. The same for reservations.
         uneven_until_ms: The end of the first rolling step whose window is known to hold the past spending
             of the long allocations at their present load, or 0 if the current one does.
         spares_until_ms: If the budget was spent when it was set, that time, and otherwise 0. Open-ended work
@@ -95,6 +98,7 @@ class Account:
         refuses_from_ms: While it spares, when it was found to be spent. Only a migration's replacement
             can have started since, and that goes on too.
         calendar: Derived. The calendar of all budgets.
+        is_of_workflow: Derived. Whether the budget is a workflow's.
     """
 
     budget: Budget
@@ -115,16 +119,23 @@ class Account:
     call_commitments: tuple[int, ...] = ()
     waivers: Sequence[Waiver] = ()
     rises: Rises | None = field(default=None, compare=False)
+    windows: Windows | None = field(default=None, compare=False)
     uneven_until_ms: int = 0
     spares_until_ms: int = 0
     refuses_from_ms: int = 0
     opening: Opening | None = None
     calendar: Calendar = field(default=UTC_CALENDAR, compare=False, repr=False)
+    is_of_workflow: bool = field(default=False, compare=False, repr=False)
+
+    @property
+    def pays_for_windows(self) -> bool:
+        """Whether it is charged for reservations, in place of the reserved kinds of their draws."""
+        return self.budget.kind == COST and not self.is_of_workflow
 
     @property
     def is_in_use(self) -> bool:
-        """Whether allocations spend a cost or workflow budget, or will once their price rises."""
-        return bool(self.load or self.rises)
+        """Whether work spends a cost or workflow budget, or will once a price rises or a window opens."""
+        return bool(self.load or self.rises or self.windows)
 
     @property
     def idle(self) -> bool:
@@ -183,19 +194,58 @@ class Account:
         )
         return (self.budget.total_unit_ms * self._scale - committed) // self._scale
 
-    def sustains_commitments(self, at_ms: int, until_ms: int, extra_load: int = 0) -> bool:
-        """Return whether the allocations that have an end could go on to `until_ms`, with `extra_load` added."""
+    def uncommitted_beside_windows(self, until_ms: int) -> int | None:
+        """Like `uncommitted_later`, for the periods in which the work meets windows that have yet to commit.
+
+        Return None if there are none.
+        """
+        windows = self.windows
+        if windows is None:
+            return None
+        longest_ms = self.longest_ms(until_ms)
+        if isinstance(windows.rises, WindowRises):
+            if windows.rises.in_period(until_ms) <= windows.rises.in_period(self.ends_ms):
+                return None
+            committed = self.committed_from(self.ends_ms, self.ends_ms)
+        else:
+            others = (each for each in (self.commitments, self.rises) if each)
+            committed = sum(each.in_later_period(self.ends_ms, longest_ms) for each in others)
+        booked = windows.highest_later(self.ends_ms, until_ms, longest_ms)
+        return self.budget.total_unit_ms + -(committed + booked) // self._scale if booked else None
+
+    def committed_from(self, from_ms: int, step_end_ms: int) -> int:
+        """Return a bound on what the running work spends in the rolling window from a time."""
+        amount = sum(self.rises.amounts.values()) if isinstance(self.rises, WindowRises) else 0
+        totals = self.commitments
+        return amount + (totals.in_window_from(from_ms, step_end_ms) if totals else 0)
+
+    def sustains_commitments(self, at_ms: int, until_ms: int, extra_load: int, end_ms: int) -> bool:
+        """Return whether the allocations that have an end could go on to `until_ms`, with `extra_load` added.
+
+        They must leave room for the reservations that they would meet before `end_ms`.
+        """
         totals = self.commitments
         if totals is None:
             return True
+        total = self.budget.total_unit_ms * self._scale
+        longest_ms = self.longest_ms(until_ms)
+        load = totals.rate + extra_load + (self.rises.load if self.rises else 0)
+        booked = booked_later = 0
+        if self.windows:
+            booked = self.windows.rises.in_period(self.ends_ms)
+            booked_later = self.windows.highest_later(self.ends_ms, end_ms, longest_ms)
         if not totals.is_calendar:
+            beside_windows = (totals.long_rate + extra_load) * longest_ms + max(
+                booked, booked_later
+            )
+            if (booked or booked_later) and beside_windows > total:
+                return False
             # In an even window, each step of a long allocation replaces one that it has paid for.
             return (
                 not self._is_uneven or self._scaled_uncommitted(totals, at_ms, is_endless=True) >= 0
             )
-        load = totals.rate + extra_load + (self.rises.load if self.rises else 0)
-        fits_later = load * self.longest_ms(until_ms) <= self.budget.total_unit_ms * self._scale
-        return fits_later and load * (self.ends_ms - at_ms) <= self._scaled_balance(at_ms)
+        fits_later = load * longest_ms + booked_later <= total
+        return fits_later and load * (self.ends_ms - at_ms) + booked <= self._scaled_balance(at_ms)
 
     def add_rises(self, rises: Sequence[Rise], sign: int) -> None:
         """Commit (+1) or release (-1) an allocation's rises."""
@@ -204,6 +254,14 @@ class Account:
         for rise in rises:
             totals.add(rise, sign)
         self.rises = totals if totals.load else None
+
+    def add_windows(self, rises: Sequence[Rise], sign: int) -> None:
+        """Commit (+1) or release (-1) the rises of reservations."""
+        self.commitments = self.commitments or Commitments(self.budget, self.calendar)
+        windows = self.windows or Windows.of(self.budget, self.calendar)
+        for rise in rises:
+            windows.add(rise, sign)
+        self.windows = windows if windows.edges else None
 
     def mark_uneven(self) -> None:
         """Note that an allocation's load is now higher than it was earlier in a rolling window."""
@@ -266,6 +324,8 @@ class Account:
             committed = totals.in_period(at_ms, self.ends_ms)
         if self.rises:
             committed += self.rises.in_period(self.ends_ms)
+        if self.windows:
+            committed += self.windows.rises.in_period(self.ends_ms)
         return self._scaled_balance(at_ms) - committed
 
     def _scaled_balance(self, at_ms: int) -> int:
@@ -398,7 +458,7 @@ class Account:
 
     def waive(self, waivers: Sequence[Waiver], now_ms: int) -> None:
         """Leave parts of the time since `as_of_ms` uncharged."""
-        if self.rate or self.rises:
+        if self.rate or self.rises or self.windows:
             self.waivers = waivers
             if now_ms < self.ends_ms:  # Otherwise `renew` spreads them over the elapsed periods.
                 self._apply_waivers(now_ms)

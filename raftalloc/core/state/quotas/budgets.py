@@ -134,7 +134,7 @@ class Budgets:
     def _blank(self, row: int) -> list[Account]:
         """Return unstored accounts for a new workflow. Their period starts with the first charge."""
         return [
-            Account(budget, column, ends_ms=0, as_of_ms=0, calendar=self.calendar)
+            Account(budget, column, 0, 0, calendar=self.calendar, is_of_workflow=True)
             for budget, column in self.workflow_budgets[row]
         ]
 
@@ -247,6 +247,8 @@ class Budgets:
             tracked[workflow] = _carry_over(
                 tracked[workflow], self.workflow_budgets[row], self.calendar, now_ms
             )
+            for account in tracked[workflow]:
+                account.is_of_workflow = True
             if was_running:  # A new lifetime budget must not expire while the allocations run.
                 _restart_lifetimes(tracked[workflow], now_ms)
             self.on_changed(row, workflow, now_ms)

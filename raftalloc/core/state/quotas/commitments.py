@@ -124,6 +124,17 @@ class Commitments:
         in_next = weighted + beyond_rate * next_end_ms - later_rate * period_end_ms
         return max(in_next, beyond_rate * longest_ms)
 
+    def in_window_from(self, from_ms: int, step_end_ms: int) -> int:
+        """Return a bound on the amount in the rolling window from a time in the current step or later."""
+        length_ms = self.budget.length_ms
+        step_length_ms = step_ms(length_ms)
+        # The current time is left out, so that the bound changes only with events.
+        amount = self._short_spending(step_end_ms - step_length_ms)
+        amount = min(amount, self.short_rate * max(0, step_end_ms + length_ms - from_ms))
+        for step, (rate, _) in self.long_ends.items():
+            amount += rate * min(max(0, (step + 1) * step_length_ms - from_ms), length_ms)
+        return amount
+
     def _ending_by(self, at_ms: int) -> tuple[int, int]:
         """Return the totals of the allocations that end by the end of a calendar period."""
         rate = weighted = 0

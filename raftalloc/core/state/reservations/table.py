@@ -57,6 +57,10 @@ class Reservation:
             window closes. Derived.
         check_ms: When to retry its placement or look for allocations to preempt, or 0.
         changed_index: The log index of its last change in place, if no template records that, or 0.
+        left_behind: Reserved units that its draws hold on other suppliers than its own, by (kind column,
+            fleet row). Derived.
+        missing_classes: The price class at which each kind without a supplier stays committed.
+        repriced_ms: The last time after its start at which its suppliers or billed amounts changed, or 0.
     """
 
     event: ReservationMade
@@ -68,6 +72,9 @@ class Reservation:
     check_ms: int = 0
     unreserved: Counter[tuple[int, int, int]] = field(default_factory=Counter)
     changed_index: int = 0
+    left_behind: dict[tuple[int, int], int] = field(default_factory=dict)
+    missing_classes: dict[str, str] = field(default_factory=dict)
+    repriced_ms: int = 0
 
     @property
     def until_ms(self) -> int:

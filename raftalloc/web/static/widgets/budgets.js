@@ -116,21 +116,24 @@ export function budgetColumns(rows) {
 
 export const budgetTable = (rows, ...leading) => table(rows, (_, position) => position, [...leading, ...budgetColumns(rows)]);
 
-/** Lists the allocations under the quota `name` that hold each budget's commitment. */
+const holderId = (holder) => holder.allocation_id || holder.reservation_id;
+const holderLink = (holder) => allocationLink(holder.allocation_id) || link("reservations", { q: holder.reservation_id }, `Reservation ${holder.reservation_id}`);
+
+/** Lists the allocations and reservations under the quota `name` that hold each budget's commitment. */
 export function holderPanels(name, rows) {
   const holders = (row) =>
-    table(row.holders, (each) => each.allocation_id, [
-      ["Allocation", (each) => allocationLink(each.allocation_id), "", (each) => each.allocation_id],
-      ["Agent", (each) => agentLink(each.agent_id)],
+    table(row.holders, holderId, [
+      ["Holder", holderLink, "", holderId],
+      ["Agent", (each) => (each.agent_id ? agentLink(each.agent_id) : muted("–"))],
       row.holders.some((each) => each.workflow_id) && ["Workflow", (each) => (each.workflow_id ? budgetWorkflow({ workflow: each.workflow_id }) : muted("–"))],
       ["Committed", (each) => budgetAmount(row, each.committed_unit_s), "number", (each) => each.committed_unit_s],
       ["Ends", (each) => moment(each.ends_ms), "number", (each) => each.ends_ms],
     ]);
   const view = (row) => {
     const rest = [
-      row.holders_left_out > 0 && `${count(row.holders_left_out, "more allocation")} not shown.`,
+      row.holders_left_out > 0 && `${count(row.holders_left_out, "more holder")} not shown.`,
       row.calls_unit_s > 0 && `API calls have committed ${budgetAmount(row, row.calls_unit_s)}.`,
-      row.quota !== name && "Allocations of other quotas are not listed.",
+      row.quota !== name && "Holders in other quotas are not listed.",
     ].filter(Boolean);
     const title = h("span", `Committed ${row.budget.kind} of `, row.workflow && "workflow ", h("bdi", row.workflow || row.quota));
     const total = muted(`${budgetAmount(row, row.committed_unit_s)} of ${budgetAmount(row, row.budget.amount_unit_s)} per ${budgetPeriod(row.budget)}`);

@@ -336,7 +336,7 @@ class Planner:
             tenant=self._tenant,
         )
         shortfall = checks.find_permanent_shortfall(self._state, charge)
-        # Allocation counts and budgets do not limit a reservation, only the allocations made from it.
+        # Allocation counts limit only its draws, and budgets are checked when a window is booked.
         if shortfall is None or shortfall.rule in (*checks.COUNT_RULES, *checks.BUDGET_RULES):
             return None
         return checks.to_rejection(self._state, shortfall)

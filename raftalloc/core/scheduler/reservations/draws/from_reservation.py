@@ -2,7 +2,7 @@
 
 A draw takes part of the capacity held on the reservation's rows and devices. It needs no quota or
 fleet capacity check, because both were set aside when the reservation opened. Allocation counts and
-budgets are not set aside, so they are checked.
+most budgets are not set aside, so they are checked.
 
 The main entry points:
 
@@ -436,7 +436,7 @@ def _check_agent_limits(
 def _check_budgets(
     state: State, reservation: Reservation, queued: Queued, demand: Demand
 ) -> Rejection | None:
-    """Check the owner's budgets: a reservation holds capacity, but no budget."""
+    """Check the owner's budgets. The cost budgets of its quotas have paid for the reserved kinds."""
     booking = reservation.event
     # Without the rule `draw_budgets`, only the budgets of rate kinds (see `quota.commitments`) are
     # checked. That allows a loop: an exhausted budget preempts a draw, which is requeued, granted again
@@ -472,6 +472,10 @@ def _check_budgets(
             tenant=queued.tenant,
             candidates=Candidates(node=state.fleet.row(booking.node_id)),
         )
+        if state.rules.reservations_spend:
+            reserved = state.reservations.groups[reservation.group_id].amounts.reserved
+            unpaid = tuple(part for part in parts if state.kinds.names[part[0]] not in reserved)
+            charge = replace(charge, unpaid=replace(charge, parts=unpaid))
         if parts and (shortfall := next(checks.check_budgets(state, charge, chain), None)):
             return checks.to_rejection(state, shortfall)
     return None
