@@ -54,7 +54,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
         "Shortest lease, in milliseconds": requests.LEASE_TTL_MS_MIN,
         "Constraints": requests.CONSTRAINTS_MAX,
         "Values per constraint": requests.CONSTRAINT_VALUES_MAX,
-        "Constraints, GPU models and terms together, in bytes": requests.SELECTOR_BYTES_MAX,
+        "Constraints, GPU models and terms together, in bytes (also for a reservation)": requests.SELECTOR_BYTES_MAX,
         "GPU models": requests.MODELS_MAX,
         "Providers": placement.PROVIDERS_MAX,
         "Alternatives": placement.ALTERNATIVES_MAX,

@@ -92,7 +92,7 @@ def test_soft_budget_spends_but_refuses_nothing():
     harness = cluster(enforcement="soft")
     book(harness, 0, 48)
     harness.advance(20 * HOUR)
-    assert spent(harness.state, "t") == [200]
+    assert figures(harness)[0] == 200
 
 
 @pytest.mark.parametrize("budget", ["100/month", "100/day", "100/7d"])
