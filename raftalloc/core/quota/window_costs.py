@@ -72,10 +72,10 @@ def billed_parts(state: State, reservation: Reservation) -> list[PricedPart]:
     booking = reservation.event
     amounts = dict(booking.demand)
     parts = []
-    for (column, supplier), amount in reservation.left_behind.items():
+    for (column, row), amount in reservation.left_behind.items():
         kind = state.kinds.names[column]
         amounts[kind] -= amount
-        parts.append((kind, supplier_price_class(state, supplier), amount))
+        parts.append((kind, supplier_price_class(state, row), amount))
     for (kind, amount), supplier in zip(amounts.items(), booking.suppliers, strict=True):
         if supplier:
             parts.append((kind, class_of(state, supplier), amount))
