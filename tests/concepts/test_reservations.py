@@ -2,10 +2,12 @@
 
 import pytest
 
+from raftalloc.core.model.accounting.costs import Price, SetPrices
 from raftalloc.core.model.commands import CancelReservation, Origin
 from raftalloc.core.model.events import PREEMPTED, RESERVATION_ENDED, ReservationMade
 from raftalloc.core.model.records import GRANTED, REJECTED
 from tests.concepts.cluster import HOUR_S, Cluster
+from tests.core.support.commands import code_of
 
 
 @pytest.fixture
@@ -51,3 +53,19 @@ def test_only_draws_use_the_window(cluster):
     assert cluster.attempt("submit cpu=8 --agent auditor-1 --type auditor").status == REJECTED
     cluster.run("advance 2h")
     assert cluster.ends("auditor-0", RESERVATION_ENDED) == [3 * HOUR_S]
+
+
+def test_window_commits_the_budget():
+    """A GPU costs 10 an hour, and a team has `cost=100/month`. A window of 4 GPUs for 48 hours is rejected
+    with `BUDGET_EXCEEDED`. One of 2 GPUs for 5 hours commits all 100. The team can then draw from it, but can
+    start nothing else that has a price.
+    """
+    cluster = Cluster("register box --gpu H100:8")
+    cluster.submit(SetPrices((Price("gpu", "", 10**13),), (), ""))
+    cluster.run("quota res --budget cost=100/month")
+    reserve = "reserve w --name big --type res --start earliest"
+    assert code_of(cluster.attempt(f"{reserve} gpu=4 --duration 48h")) == "BUDGET_EXCEEDED"
+    cluster.run(f"{reserve} gpu=2 --duration 5h")
+    submit = "submit gpu=1 --agent res-0 --type res"
+    assert cluster.attempt(f"{submit} --reservation big").status == GRANTED
+    assert code_of(cluster.attempt(submit)) == "BUDGET_EXCEEDED"

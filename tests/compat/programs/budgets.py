@@ -99,3 +99,25 @@ def limit_holds_and_uncovered_callers_are_refused(manager):
     manager.set_quota("west")
     calls = [("north", "llm"), ("north", "llm"), ("south", "lmm"), ("west", "llm")]
     return [try_call(manager, *each) for each in calls]
+
+
+def reserve_gpus(manager, duration):
+    """Reserve 4 GPUs at 10 an hour each, under a budget of 100."""
+    register_gpus(manager)
+    manager.update_prices({"gpu": 10})
+    manager.set_quota("lab", budgets={"cost": "100/30d"})
+    return manager.reserve_resources("w", "earliest", duration, {"gpu": 4}, agent_type="lab")
+
+
+@gives(False, embedded=True)
+def reservation_must_fit_the_budget(manager):
+    return reserve_gpus(manager, "48h").success
+
+
+@gives(["granted", "at most the window"], embedded=True)
+def team_draws_from_a_window_that_takes_most_of_its_budget(manager):
+    reservation = reserve_gpus(manager, "2h")
+    with manager.acquire(**GPU | {"gpu": 4}, duration="1h", reservation_id=reservation.id):
+        (budget,) = manager.get_quota_usage("lab").budgets
+        charged = round(budget.spent + budget.committed, 2)
+        return "granted", "at most the window" if charged <= 80 else charged

@@ -15,6 +15,7 @@ _CANCELLED = (
 )
 
 WANTED = {
+    "budgets.reservation_must_fit_the_budget": (True, "a reservation spends cost budgets"),
     "requires.loop_saves_each_row_beside_a_busy_service": ("Rejected", _GOES_ON),
     "requires.loop_puts_off_a_row_while_a_rival_holds": ("Rejected", _GOES_ON),
     "requires.loop_repeats_a_short_wait": ("Rejected", _GOES_ON),
