@@ -866,8 +866,9 @@ class BudgetUsage(_message.Message):
 
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetHolder]:
-        """With `with_commitments`, the up to 10 allocations and reservations that have committed the most, largest first.
-        All are in the subtree of the requested quota. Of its workflows, the first three have them.
+        """With `with_commitments`, the up to 10 allocations and reservations that have committed the most,
+        largest first. All are in the subtree of the requested quota. Of its workflows, the first
+        three have them.
         """
 
     def __init__(

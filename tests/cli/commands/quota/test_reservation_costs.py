@@ -19,7 +19,7 @@ def fleet(cli):
 def test_window_must_fit_and_is_named_as_a_holder(cli):
     cli("quota set res --budget cost=100/30d")
     refusal = cli(f"reservation create {WINDOW} --duration 48h", exit_code=1).stderr
-    assert "1920 requested, 100 of 100 left" in " ".join(refusal.replace(",9", "9").split())
+    assert "1920 requested, 100 of 100 left" in " ".join(refusal.split())
     cli(f"reservation create {WINDOW} --duration 2h")
     (booked,) = json.loads(cli("--json reservation list").stdout)["reservations"]
     cli(f"reservation update {booked['id']} --duration 3h", exit_code=1)
@@ -34,7 +34,8 @@ def test_new_budget_starts_with_what_a_window_has_cost(cli, replica):
     (booked,) = json.loads(cli("--json reservation list").stdout)["reservations"]
     cli(f"reservation cancel {booked['id']}")
     cli("quota set res --budget cost=100/30d")
-    (balance,) = replica.get_quota_usage("res").budgets
+    while (balance := replica.get_quota_usage("res").budgets[0]).is_incomplete:
+        time.sleep(0.05)
     assert balance.spent > 0
     assert balance.spent == pytest.approx(replica.analyze_cost().total, abs=1e-6)
 
