@@ -119,16 +119,15 @@ def rises_of(
 
 
 def paid_by(state: State, quotas: Collection[int]) -> Iterator[tuple[list[int], Reservation]]:
-    """Yield each reservation below some quotas, with those of them that it spends. O(reservations)."""
+    """Yield each reservation below some quotas, with those of them that it spends."""
     if not (quotas and state.rules.reservations_spend):
         return
-    for reservation in work.counted(state.reservations.by_id.values(), 2):
-        booking = reservation.event
-        chain = (
-            () if booking.maintenance else state.quotas.chain(state.quotas.row(booking.agent_type))
-        )
+    reservations = state.reservations
+    for agent_type in work.counted(sorted(reservations.by_payer), 2):
+        chain = state.quotas.chain(state.quotas.row(agent_type))
         if payers := [row for row in chain if row in quotas]:
-            yield payers, reservation
+            for reservation_id in work.counted(reservations.by_payer[agent_type], 1):
+                yield payers, reservations.by_id[reservation_id]
 
 
 def collect(state: State, quotas: Collection[int]) -> dict[int, list[WindowCost]]:

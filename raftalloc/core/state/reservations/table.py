@@ -241,6 +241,7 @@ class Reservations:
         at_risk: The reason for each reservation that lacks a supplier.
         idle_since_ms: Since when each open group with an idle timeout has had no draws.
         groups: Groups by the ID of their first reservation. Derived.
+        by_payer: Reservation IDs by agent type, without maintenance windows. Derived.
         shared: By quota name, the IDs of the open groups that its subtree may draw from. Derived.
         shared_later: Likewise for the upcoming groups.
         has_sharing_changed: Whether pending requests must be offered the open groups again. Derived.
@@ -258,6 +259,7 @@ class Reservations:
         self.has_sharing_changed = True
         self.changed_window: tuple[int, int] | None = None
         self.groups: dict[int, Group] = {}
+        self.by_payer: dict[str, dict[int, None]] = {}
         self._by_agent: dict[str, dict[int, None]] = {}  # Reservation IDs.
         self._by_template: dict[int, dict[int, None]] = {}  # Group IDs.
         self._to_bookings = to_bookings  # From `State`, which knows the fleet, kinds and quotas.
@@ -281,6 +283,7 @@ class Reservations:
             ] = None
         else:
             self._by_agent.setdefault(event.agent_id, {})[event.reservation_id] = None
+            self.by_payer.setdefault(event.agent_type, {})[event.reservation_id] = None
         if event.template_id:
             self._by_template.setdefault(event.template_id, {})[reservation.group_id] = None
         self._link(reservation)
@@ -380,6 +383,7 @@ class Reservations:
         event = reservation.event
         group_id = reservation.group_id
         _discard(self._by_agent, event.agent_id, reservation_id)
+        _discard(self.by_payer, event.agent_type, reservation_id)
         _discard(self._maintenance_by_supplier, event.suppliers[0], reservation_id)
         self.groups[group_id].remove(reservation_id)
         if not self.groups[group_id].by_id:
