@@ -147,7 +147,7 @@ class NodeAgent:
                 request.node_id,
             )
             request.node_id = response.node.node_id
-        for note in response.notes:
+        for note in (*response.notes, *response.budget_warnings):
             if note not in self._notes:
                 _log.warning("%s", note)
         self._notes = list(response.notes)

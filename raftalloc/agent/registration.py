@@ -48,7 +48,7 @@ async def register_this_machine(client: Client) -> str:
     request = build_report(await in_daemon_thread(discover), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
     request.static = True
     response = await client.fleet.register_node(request)
-    for note in response.notes:
+    for note in (*response.notes, *response.budget_warnings):
         _log.warning("%s", note)
     return response.node.node_id
 

@@ -1,7 +1,7 @@
 """The analysis and price methods of `ResourceManager`."""
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import analytics_pb2
@@ -240,7 +240,7 @@ class AnalyticsMixin(UsageMixin):
         prices = build_price_list(rates, token_rates or {}, currency, 0, timezone, discounts)
         await self._connect().flush_limiters()
         request = analytics_pb2.SetPricesRequest(prices=prices)
-        _log_notes((await self._client.analytics.set_prices(request)).notes)
+        _log_notes(await self._client.analytics.set_prices(request))
 
     async def update_prices(
         self,
@@ -284,7 +284,7 @@ class AnalyticsMixin(UsageMixin):
         if effective is not None and is_bare_date(effective):
             patch.day_start_ms = effective_ms
         request = analytics_pb2.EditPricesRequest(patch=patch)
-        _log_notes((await self._client.analytics.edit_prices(request)).notes)
+        _log_notes(await self._client.analytics.edit_prices(request))
 
     async def get_prices(self) -> analytics_pb2.PriceList:
         """Get the cluster's price list.
@@ -315,6 +315,8 @@ class AnalyticsMixin(UsageMixin):
         }
 
 
-def _log_notes(notes: Iterable[str]) -> None:
-    for note in notes:
+def _log_notes(
+    response: analytics_pb2.SetPricesResponse | analytics_pb2.EditPricesResponse,
+) -> None:
+    for note in (*response.notes, *response.budget_warnings):
         _log.warning("%s", note)

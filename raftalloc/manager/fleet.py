@@ -70,7 +70,7 @@ class FleetMixin(ManagerBase):
             static=static,
         )
         response = await self._client.fleet.register_node(request)
-        for note in response.notes:
+        for note in (*response.notes, *response.budget_warnings):
             _log.warning("%s", note)
 
     async def list_nodes(self) -> list[Node]:

@@ -1,7 +1,7 @@
 """The quota and budget methods of `ResourceManager`. See docs/concepts/quotas.md."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from raftalloc.api.v1 import quotas_pb2
@@ -133,6 +133,7 @@ class QuotaMixin(ManagerBase):
         )
         self._connect().refresh_limiters("")
         await self._warn_about_kinds(definition_from_usage(response.quota, name))
+        _log_warnings(response.budget_warnings)
         await self._warn_about_budgets(known, response.quota)
         return QuotaUsage(response.quota)
 
@@ -145,14 +146,13 @@ class QuotaMixin(ManagerBase):
         request = quotas_pb2.DeleteQuotaRequest(
             agent_type=check_name(agent_type, field="agent_type")
         )
-        await self._client.quotas.delete_quota(request)
+        _log_warnings((await self._client.quotas.delete_quota(request)).budget_warnings)
         self._connect().refresh_limiters("")
 
     async def _warn_about_kinds(self, quota: quotas_pb2.QuotaNode) -> None:
         warnings = await quotas.check_kinds(self._client.usage, [quota])
         warnings += await check_budget_names(self._client, [quota])
-        for warning in warnings:
-            _log.warning("%s", warning)
+        _log_warnings(warnings)
 
     async def _warn_about_budgets(
         self, old: quotas_pb2.QuotaUsage | None, new: quotas_pb2.QuotaUsage
@@ -164,8 +164,7 @@ class QuotaMixin(ManagerBase):
 
         before = {old.agent_type: old} if old else {}
         after = {new.agent_type: new}
-        for warning in await check_budgets(self._client, before, after):
-            _log.warning("%s", warning)
+        _log_warnings(await check_budgets(self._client, before, after))
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:
         """Add or replace a rule that adjusts a quota automatically.
@@ -289,7 +288,7 @@ class QuotaMixin(ManagerBase):
         """
         request = build_spending_adjustment(agent_type, kind, amount, reason, workflow_id)
         await self._connect().flush_limiters()
-        await self._client.quotas.adjust_spending(request)
+        _log_warnings((await self._client.quotas.adjust_spending(request)).budget_warnings)
         return await self.get_quota_usage(agent_type)
 
     async def get_quota_usage(
@@ -352,3 +351,8 @@ class QuotaMixin(ManagerBase):
             QuotaUsage(quota, agents_by_quota.get(quota.agent_type, ()))
             for quota in parents_first(response.quotas)
         ]
+
+
+def _log_warnings(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        _log.warning("%s", warning)

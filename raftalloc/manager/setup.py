@@ -50,6 +50,7 @@ class SetupMixin(ManagerBase):
         plan = Plan(load_config(path, {}, embedded=True), prune=prune)
         await plan.compare(self._client)
         plan.check_reservations()
+        await plan.check_budgets(self._client)
         rejections = []
         if not dry_run:
             await plan.check_allowed(self._client)

@@ -71,6 +71,7 @@ class EmbeddedReplica:
         plan = Plan(config)
         async with Client(transport=self.transport) as client:
             await plan.compare(client)
+            await plan.check_budgets(client)
             # A reservation must not stop the start: its nodes may be discovered only afterwards.
             rejections = await plan.apply(client, _log_change)
         for warning in (*plan.notes, *rejections):

@@ -760,6 +760,7 @@ class CanIRequest(_message.Message):
     QUOTA_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
+    WITH_BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     permission: _builtins.str
     """Required. A permission, such as `allocate`."""
     quota: _builtins.str
@@ -768,6 +769,8 @@ class CanIRequest(_message.Message):
     """The pool to use it in."""
     priority: _types_pb2.Priority.ValueType
     """The priority to request."""
+    with_budget_warnings: _builtins.bool
+    """Whether to fill `budget_warnings`."""
     def __init__(
         self,
         *,
@@ -775,10 +778,11 @@ class CanIRequest(_message.Message):
         quota: _builtins.str = ...,
         pool: _builtins.str = ...,
         priority: _types_pb2.Priority.ValueType = ...,
+        with_budget_warnings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["permission", b"permission", "pool", b"pool", "priority", b"priority", "quota", b"quota"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["permission", b"permission", "pool", b"pool", "priority", b"priority", "quota", b"quota", "with_budget_warnings", b"with_budget_warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -794,6 +798,7 @@ class CanIResponse(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     allowed: _builtins.bool
     """Whether the caller has the permission."""
     reason: _builtins.str
@@ -802,6 +807,12 @@ class CanIResponse(_message.Message):
     """Log index of the state that was read."""
     stale: _builtins.bool
     """Whether a replica served the read without confirming that it is current."""
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Says so if `quota` is an agent type without a quota, whose work would escape a budget that the
+        caller may see.
+        """
+
     def __init__(
         self,
         *,
@@ -809,10 +820,11 @@ class CanIResponse(_message.Message):
         reason: _builtins.str = ...,
         index: _builtins.int = ...,
         stale: _builtins.bool = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "index", b"index", "reason", b"reason", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "budget_warnings", b"budget_warnings", "index", b"index", "reason", b"reason", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

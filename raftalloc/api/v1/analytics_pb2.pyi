@@ -1731,21 +1731,27 @@ class SetPricesResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See `EditPricesResponse.notes`."""
 
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "notes", b"notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "index", b"index", "notes", b"notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1974,6 +1980,7 @@ class EditPricesResponse(_message.Message):
     NEEDS_CALL_COSTS_FIELD_NUMBER: _builtins.int
     DAY_INSTANTS_MS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     needs_call_costs: _builtins.bool
@@ -2000,6 +2007,10 @@ class EditPricesResponse(_message.Message):
         without a price, and the prices that cover less than they name.
         """
 
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
@@ -2010,10 +2021,11 @@ class EditPricesResponse(_message.Message):
         needs_call_costs: _builtins.bool = ...,
         day_instants_ms: _abc.Iterable[_builtins.int] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["day_instants_ms", b"day_instants_ms", "index", b"index", "kept_models", b"kept_models", "needs_call_costs", b"needs_call_costs", "notes", b"notes", "prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "day_instants_ms", b"day_instants_ms", "index", b"index", "kept_models", b"kept_models", "needs_call_costs", b"needs_call_costs", "notes", b"notes", "prices", b"prices", "replaced", b"replaced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -771,6 +771,7 @@ class RegisterNodeResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     HEARTBEAT_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     heartbeat_timeout_ms: _builtins.int
@@ -781,6 +782,10 @@ class RegisterNodeResponse(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Consequences that the caller may not expect, such as two providers that are now pooled."""
 
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
@@ -788,10 +793,11 @@ class RegisterNodeResponse(_message.Message):
         index: _builtins.int = ...,
         heartbeat_timeout_ms: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_timeout_ms", b"heartbeat_timeout_ms", "index", b"index", "node", b"node", "notes", b"notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "index", b"index", "node", b"node", "notes", b"notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1155,19 +1155,27 @@ class ApplyQuotasResponse(_message.Message):
 
     CHANGED_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     changed: _builtins.int
     """The number of quotas that actually changed."""
     index: _builtins.int
     """The log index of the decision."""
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The budgets that the change has overcommitted, and the spending that it has forgotten, as far as
+        the caller may see them. Empty in the response to a retry.
+        """
+
     def __init__(
         self,
         *,
         changed: _builtins.int = ...,
         index: _builtins.int = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "changed", b"changed", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1334,6 +1342,7 @@ class EditQuotaResponse(_message.Message):
     QUOTA_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     PREVIOUS_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     @_builtins.property
@@ -1344,16 +1353,21 @@ class EditQuotaResponse(_message.Message):
     def previous(self) -> Global___QuotaUsage:
         """The quota before the edit. Absent if it was new, and in the response to a retry."""
 
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
         quota: Global___QuotaUsage | None = ...,
         index: _builtins.int = ...,
         previous: Global___QuotaUsage | None = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["previous", b"previous", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "previous", b"previous", "quota", b"quota"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "index", b"index", "previous", b"previous", "quota", b"quota"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1485,19 +1499,25 @@ class SetQuotaResponse(_message.Message):
 
     QUOTA_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     @_builtins.property
     def quota(self) -> Global___QuotaUsage: ...
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
         quota: Global___QuotaUsage | None = ...,
         index: _builtins.int = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "quota", b"quota"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "index", b"index", "quota", b"quota"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1965,16 +1985,22 @@ class AdjustSpendingResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2011,16 +2037,22 @@ class DeleteQuotaResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

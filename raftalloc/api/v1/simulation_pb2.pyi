@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from raftalloc.api.v1 import allocator_pb2 as _allocator_pb2
+from raftalloc.api.v1 import analytics_pb2 as _analytics_pb2
 from raftalloc.api.v1 import events_pb2 as _events_pb2
 from raftalloc.api.v1 import fleet_pb2 as _fleet_pb2
 from raftalloc.api.v1 import pools_pb2 as _pools_pb2
@@ -61,6 +62,7 @@ class WhatIfStep(_message.Message):
     MEASURE_NODE_FIELD_NUMBER: _builtins.int
     ADJUST_QUOTA_FIELD_NUMBER: _builtins.int
     CHANGE_QUOTA_FIELD_NUMBER: _builtins.int
+    EDIT_PRICES_FIELD_NUMBER: _builtins.int
     ADVANCE_MS_FIELD_NUMBER: _builtins.int
     lose_node: _builtins.str
     """The ID of a node that stops sending heartbeats."""
@@ -128,6 +130,8 @@ class WhatIfStep(_message.Message):
     def adjust_quota(self) -> Global___AdjustQuotaStep: ...
     @_builtins.property
     def change_quota(self) -> Global___ChangeQuotaStep: ...
+    @_builtins.property
+    def edit_prices(self) -> _analytics_pb2.EditPricesRequest: ...
     def __init__(
         self,
         *,
@@ -159,13 +163,14 @@ class WhatIfStep(_message.Message):
         measure_node: _fleet_pb2.MeasureNodeRequest | None = ...,
         adjust_quota: Global___AdjustQuotaStep | None = ...,
         change_quota: Global___ChangeQuotaStep | None = ...,
+        edit_prices: _analytics_pb2.EditPricesRequest | None = ...,
         advance_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "edit_prices", b"edit_prices", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "edit_prices", b"edit_prices", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "prioritize", b"prioritize", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "prioritize", "trigger", "set_pool", "delete_pool", "move_nodes", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "prioritize", "trigger", "set_pool", "delete_pool", "move_nodes", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "edit_prices", "advance_ms"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -384,6 +389,7 @@ class WhatIfResponse(_message.Message):
     QUEUE_COUNT_FIELD_NUMBER: _builtins.int
     EVENT_COUNTS_FIELD_NUMBER: _builtins.int
     HAS_INCOMPLETE_BUDGETS_FIELD_NUMBER: _builtins.int
+    BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was copied."""
@@ -417,6 +423,10 @@ class WhatIfResponse(_message.Message):
     def event_counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of events of each type, across all steps."""
 
+    @_builtins.property
+    def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For all steps together. See `ApplyQuotasResponse.budget_warnings`."""
+
     def __init__(
         self,
         *,
@@ -430,11 +440,12 @@ class WhatIfResponse(_message.Message):
         queue_count: _builtins.int = ...,
         event_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         has_incomplete_budgets: _builtins.bool = ...,
+        budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_ms", b"at_ms", "before", b"before", "end_ms", b"end_ms", "event_counts", b"event_counts", "has_incomplete_budgets", b"has_incomplete_budgets", "index", b"index", "outcomes", b"outcomes", "queue", b"queue", "queue_count", b"queue_count", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_ms", b"at_ms", "before", b"before", "budget_warnings", b"budget_warnings", "end_ms", b"end_ms", "event_counts", b"event_counts", "has_incomplete_budgets", b"has_incomplete_budgets", "index", b"index", "outcomes", b"outcomes", "queue", b"queue", "queue_count", b"queue_count", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

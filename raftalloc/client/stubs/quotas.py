@@ -68,7 +68,9 @@ async def _send(
     quotas: QuotasService, patch: quotas_pb2.QuotaPatch
 ) -> tuple[quotas_pb2.SetQuotaResponse, quotas_pb2.QuotaUsage | None]:
     response = await quotas.edit_quota(quotas_pb2.EditQuotaRequest(patch=patch))
-    result = quotas_pb2.SetQuotaResponse(quota=response.quota, index=response.index)
+    result = quotas_pb2.SetQuotaResponse(
+        quota=response.quota, index=response.index, budget_warnings=response.budget_warnings
+    )
     return result, response.previous if response.HasField("previous") else None
 
 

@@ -9,6 +9,7 @@ from raftalloc.core.model.cluster import access
 from raftalloc.core.state.quotas.tenancy import was_deleted
 from raftalloc.errors import Forbidden
 from raftalloc.server import validation
+from raftalloc.server.budget_warnings import describe_missing_quota
 from raftalloc.server.convert import access as convert
 from raftalloc.server.convert.requests import parse_priority
 
@@ -98,7 +99,12 @@ class AccessServicer:
         except Forbidden as denial:
             return pb.CanIResponse(reason=str(denial), index=self._engine.index)
         reason = f"role {grant.role} for {grant.describe_scope()}"
-        return pb.CanIResponse(allowed=True, reason=reason, index=self._engine.index)
+        response = pb.CanIResponse(allowed=True, reason=reason, index=self._engine.index)
+        if request.with_budget_warnings and target.quota:
+            visible = authority.scope_of(access.VIEW)
+            warnings = describe_missing_quota(self._engine.state, target.quota, visible)
+            response.budget_warnings.extend(warnings)
+        return response
 
     def _find_grant(self, authority: Authority, target: Target) -> Grant:
         """Return a grant that allows the target, which may be partial. Raises Forbidden."""

@@ -15,6 +15,7 @@ from raftalloc.core import work
 from raftalloc.core.access.authority import UNRESTRICTED
 from raftalloc.core.access.targets import node_target
 from raftalloc.core.model import commands, rejections
+from raftalloc.core.model.accounting.pricing import price_class
 from raftalloc.core.model.cluster.access import ClaimNodes
 from raftalloc.core.model.events import NodeRegistered
 from raftalloc.core.model.fleet import node_layers
@@ -63,6 +64,12 @@ if TYPE_CHECKING:
 
 def _is_machine_report(command: commands.MergeNode) -> bool:
     return command.source in (node_layers.PROGRAM, node_layers.AGENT) and not command.provider
+
+
+def _is_repriced(old: NodeRegistered | None, new: NodeRegistered) -> bool:
+    if old is None:
+        return False
+    return price_class(old.attributes, old.devices) != price_class(new.attributes, new.devices)
 
 
 def _machine_keys(request: fleet_pb2.RegisterNodeRequest) -> list[str]:
@@ -157,7 +164,7 @@ class FleetServicer:
         known_kinds = list(self._engine.state.kinds.names)
         before = self._engine.state.fleet.find(command.node_id)
         try:
-            outcome = await self._submit(command, request.idempotency, call)
+            outcome, budget_warnings = await self._submit(command, request.idempotency, call)
         except Rejected as error:
             if (error.code, error.field) == (rejections.NODE_STATE, "capacity"):
                 raise requests.empty_capacity_error() from error
@@ -182,6 +189,7 @@ class FleetServicer:
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
             notes=notes,
+            budget_warnings=budget_warnings,
         )
 
     def _note_pooling(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:
@@ -201,8 +209,11 @@ class FleetServicer:
         command: commands.RegisterNode | commands.MergeNode,
         idempotency: types_pb2.Idempotency,
         call: Call,
-    ) -> Outcome:
-        """Submit the command, unless it would offer a GPU that another node offers."""
+    ) -> tuple[Outcome, list[str]]:
+        """Submit the command, unless it would offer a GPU that another node offers.
+
+        Return its outcome, and the budget warnings if it gives the node other prices.
+        """
         state = self._engine.state
         call.authority.check(state, command)
         node = (
@@ -210,9 +221,13 @@ class FleetServicer:
             if isinstance(command, commands.MergeNode)
             else node_layers.from_plain_command(command)
         )
+        watch = None
         if not isinstance(node, Rejection):
             duplicates.check_cards_offered_once(state.fleet, node)
-        return await self._writer.execute(command, idempotency, call)
+            if _is_repriced(state.fleet.find(command.node_id), node):
+                watch = self._writer.watch_budgets(call)
+        outcome = await self._writer.execute(command, idempotency, call)
+        return outcome, watch.describe(self._engine.state) if watch else []
 
     async def _claim(self, node_ids: tuple[str, ...], call: Call) -> None:
         """Record the caller as the owner. If that fails, its next report tries again."""

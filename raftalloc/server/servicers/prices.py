@@ -8,10 +8,10 @@ from raftalloc.client.model.prices import to_price_patch
 from raftalloc.core.decide.costs import digest_prices
 from raftalloc.core.model.accounting.costs import PricesSet, SetPrices
 from raftalloc.core.model.accounting.price_history import all_entries, is_imported, key_of
-from raftalloc.core.quota.earlier_spending import may_have_spent
 from raftalloc.server import validation
 from raftalloc.server.convert import costs
 from raftalloc.server.edits.in_flight import PRICES
+from raftalloc.server.edits.prices.context import edit_time_ms, has_usage
 from raftalloc.server.edits.prices.imports import summarize_imports
 from raftalloc.server.edits.prices.resolve import Resolution, resolve_prices
 from raftalloc.server.servicers.price_notes import describe_edit
@@ -53,7 +53,7 @@ class PricesServicer:
             digest=digest_prices(stored),
             implied_dates=costs.implied_dates_to_proto(shown),
             now_ms=self._now_ms(),
-            has_usage=self._has_usage(),
+            has_usage=has_usage(self._engine.state),
         )
 
     async def SetPrices(
@@ -67,7 +67,9 @@ class PricesServicer:
             patch.ClearField("timezone")  # A list that was read names a scheduled zone.
         digest = validation.optional_name("digest", request.digest)
         response = await self._edit(request, patch, digest, call)
-        return analytics_pb2.SetPricesResponse(index=response.index, notes=response.notes)
+        return analytics_pb2.SetPricesResponse(
+            index=response.index, notes=response.notes, budget_warnings=response.budget_warnings
+        )
 
     async def EditPrices(
         self, request: analytics_pb2.EditPricesRequest, call: Call
@@ -93,10 +95,15 @@ class PricesServicer:
             now_ms = self._now_ms()
             has_layers = state.rules.layered_prices
             result = resolve_prices(
-                patch, before, now_ms, has_usage=self._has_usage(), has_layers=has_layers
+                patch,
+                before,
+                now_ms,
+                has_usage=has_usage(self._engine.state),
+                has_layers=has_layers,
             )
             return costs.to_set_prices(result.prices, digest or digest_prices(before))
 
+        watch = self._writer.watch_budgets(call)
         outcome = await self._writer.edit(request, PRICES, resolve, call)
         if outcome.replayed:
             shown = costs.prices_to_proto(self._summarize(self._engine.state.prices))
@@ -110,21 +117,15 @@ class PricesServicer:
             needs_call_costs=not result.has_flat_copy,
             day_instants_ms=result.day_instants_ms,
             notes=result.notes,
+            budget_warnings=watch.describe(self._engine.state),
         )
         seconds = min(NOTES_SECONDS_MAX, NOTES_SHARE * (call.timeout_seconds or NOTES_SECONDS_MAX))
-        rollups = self._rollups if self._has_usage() else None
+        rollups = self._rollups if has_usage(self._engine.state) else None
         response.notes.extend(await describe_edit(before, after, now_ms, rollups, seconds))
         return response
 
     def _now_ms(self) -> int:
-        """Return a time after all usage that is recorded, and after every change without a date."""
-        state = self._engine.state
-        changed = (each.effective_ms for each in all_entries(state.prices) if each.is_date_implied)
-        return max(state.now_ms + 1, self._clock.now_ms(), max(changed, default=0) + 1)
-
-    def _has_usage(self) -> bool:
-        state = self._engine.state
-        return may_have_spent(state) or bool(state.reservations.by_id)
+        return edit_time_ms(self._engine.state, self._clock.now_ms())
 
     def _summarize(self, prices: PricesSet) -> PricesSet:
         return costs.with_entries(

@@ -120,11 +120,13 @@ class QuotasServicer:
             node = resolve_quota(patch, previous, self._defaults)
             return quotas_pb2.ApplyQuotasRequest(nodes=[node])
 
+        watch = self._writer.watch_budgets(call)
         outcome = await self._writer.edit(request, quota_subject(patch.name), resolve, call)
         response = quotas_pb2.EditQuotaResponse(
             quota=self._find_usage(patch.name, *scopes),
             index=outcome.index,
             previous=None if outcome.replayed else previous,
+            budget_warnings=watch.describe(self._engine.state),
         )
         if not any(each.is_incomplete for each in response.quota.budgets):  # The rollups lag.
             await self._add_outlook([response.quota], call)

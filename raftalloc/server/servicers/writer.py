@@ -15,6 +15,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import (
+    AdjustSpending,
     ApplyQuotas,
     CommandEnvelope,
     DelegateBudget,
@@ -30,6 +31,7 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.auth.quotas import check_delegation, confine_change, confine_rate_limit
+from raftalloc.server.budget_warnings import BudgetWatch
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.quotas import fill_budget_actions
@@ -105,10 +107,20 @@ class Writer:
         self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
     ) -> Message:
         command = await self._build_command(request, call)
+        changes_budgets = isinstance(command, QuotaCommand | AdjustSpending)
+        watch = self.watch_budgets(call) if changes_budgets else None
         outcome = await self._write(command, request.idempotency, call)
         if rpc.to_response is None:
-            return response_type(index=outcome.index)
-        return rpc.to_response(request, outcome, self._engine.state)
+            response = response_type(index=outcome.index)
+        else:
+            response = rpc.to_response(request, outcome, self._engine.state)
+        if watch:
+            response.MergeFrom(response_type(budget_warnings=watch.describe(self._engine.state)))
+        return response
+
+    def watch_budgets(self, call: Call) -> BudgetWatch:
+        """Remember the budgets before a write, so that its reply can warn of those that it weakens."""
+        return BudgetWatch(self._engine.state, call.authority.scope_of(VIEW))
 
     async def edit(
         self,

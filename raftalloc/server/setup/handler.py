@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.client.client import Client
 from raftalloc.config import Config
 from raftalloc.config.source import Section
@@ -41,11 +42,15 @@ type Entries[Request] = dict[str, Entry[Request]]
 
 
 class Step(NamedTuple):
-    """A write that changes the named objects. Deletions run last, in reverse order of sections."""
+    """A write that changes the named objects. Deletions run last, in reverse order of sections.
+
+    `simulated` has the write's effect on the budgets, if it can have one.
+    """
 
     names: Sequence[str]
     run: Callable[[Client], Awaitable[object]]
     is_deletion: bool = False
+    simulated: WhatIfStep | None = None
 
 
 @dataclass(slots=True)
@@ -142,11 +147,16 @@ class PerObjectHandler[Request](Handler[Request]):
     async def delete(self, request: Request, client: Client) -> None:
         """Delete an object that `read` returned."""
 
+    def simulate(self, _request: Request, /) -> WhatIfStep | None:
+        """Return the step that has a write's effect on the budgets, if it can have one."""
+        return None
+
     def steps(
         self, changed: Entries[Request], deleted: Entries[Request], context: Context
     ) -> Iterator[Step]:
         for name, entry in changed.items():
-            yield Step([name], partial(self.write, entry.request))
+            simulated = self.simulate(entry.request)
+            yield Step([name], partial(self.write, entry.request), simulated=simulated)
         for name, entry in deleted.items():
             yield Step([name], partial(self.delete, entry.request), is_deletion=True)
 

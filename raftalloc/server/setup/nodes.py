@@ -7,9 +7,11 @@ from raftalloc.api.node_values import to_layer
 from raftalloc.api.pooled_providers import describe_pooling
 from raftalloc.api.v1 import fleet_pb2, pools_pb2
 from raftalloc.api.v1.fleet_pb2 import RegisterNodeRequest
+from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.client.client import Client
 from raftalloc.config import Config
 from raftalloc.core.model import quantities
+from raftalloc.core.model.accounting.pricing import price_class
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.fleet import node_layers
@@ -96,6 +98,15 @@ class NodeHandler(PerObjectHandler[RegisterNodeRequest]):
             await client.pools.move_nodes(
                 pools_pb2.MoveNodesRequest(node_ids=[node.node_id], pool=pool)
             )
+
+    def simulate(self, request: RegisterNodeRequest, /) -> WhatIfStep | None:
+        node = self._listed.get(request.node_id)
+        if node is None:
+            return None
+        old = _from_layer(node, to_layer(node))
+        new = _from_layer(node, _discovered(node) | to_layer(request))
+        labels = {price_class(each.attributes.items(), each.devices) for each in (old, new)}
+        return WhatIfStep(register_node=request) if len(labels) > 1 else None
 
     async def delete(self, request: RegisterNodeRequest, client: Client) -> None:
         await client.fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=request.node_id))

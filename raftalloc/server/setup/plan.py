@@ -14,9 +14,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from raftalloc.api.v1 import access_pb2
+from raftalloc.api.v1 import access_pb2, quotas_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.budget_names import check_budget_names
+from raftalloc.client.handles.budget_preview import preview_budgets
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.client.stubs.quotas import check_kinds
@@ -132,6 +133,16 @@ class Plan:
         position = self._write_order()
         self._writes.sort(key=lambda write: position(write.handler.section))
         self._writes += sorted(deletions, key=lambda each: -self._handlers.index(each.handler))
+
+    async def check_budgets(self, client: Client) -> None:
+        """Note the budgets that the changes overcommit, and the spending that they forget. Call `compare` first."""
+        steps = [each.step.simulated for each in self._writes if each.step.simulated]
+        if steps and any(VIEW in each.permissions for each in self._grants or ()):
+            listed = await client.quotas.list_quotas(
+                quotas_pb2.ListQuotasRequest(with_implicit=True)
+            )
+            current = {each.agent_type: each for each in listed.quotas}
+            self.notes.extend(await preview_budgets(client, steps, current))
 
     async def count_omitted(self, client: Client) -> int:
         """Count the objects that the file omits, and that only pruning would delete. Call `compare` first."""

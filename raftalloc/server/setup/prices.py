@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.client.client import Client
 from raftalloc.client.model.price_tables import parse_price_table
 from raftalloc.client.model.prices import ENDED, to_price_patch
@@ -107,7 +108,7 @@ class PriceHandler(Handler[Item]):
             notes = (await client.analytics.edit_prices(request)).notes
             context.notes += (each for each in notes if each not in previewed)
 
-        yield Step([*changed, *deleted], edit)
+        yield Step([*changed, *deleted], edit, simulated=WhatIfStep(edit_prices=request))
 
     def _list_items(self, prices: PricesSet) -> Entries[Item]:
         """Return the lines of a list. An import is one line, without a date."""

@@ -8,6 +8,7 @@ from typing import Any, assert_never
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest, QuotaNode
+from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.client.client import Client
 from raftalloc.client.model import budgets
 from raftalloc.client.model.adjustments import format_adjustments
@@ -138,10 +139,24 @@ class QuotaHandler(Handler[QuotaNode]):
         for name, entry in deleted.items():
             deletion.deleted.add(name=name, version=entry.request.version)
         if changed:
-            yield Step(list(changed), lambda client: client.quotas.apply_quotas(update))
-        if deleted:
             yield Step(
-                list(deleted), lambda client: client.quotas.apply_quotas(deletion), is_deletion=True
+                list(changed),
+                lambda client: client.quotas.apply_quotas(update),
+                simulated=WhatIfStep(apply_quotas=update),
+            )
+        if deleted:
+            # A simulation keeps the bindings, which would block the deletion, so it only clears the quotas.
+            cleared = ApplyQuotasRequest(
+                nodes=[
+                    QuotaNode(name=name, parent=each.request.parent)
+                    for name, each in deleted.items()
+                ]
+            )
+            yield Step(
+                list(deleted),
+                lambda client: client.quotas.apply_quotas(deletion),
+                is_deletion=True,
+                simulated=WhatIfStep(apply_quotas=cleared),
             )
 
 

@@ -20,6 +20,7 @@ from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.auth.simulation import check_simulated
+from raftalloc.server.budget_warnings import BudgetWatch
 from raftalloc.server.convert import explain, responses, whatif
 from raftalloc.server.convert.events import event_to_proto
 from raftalloc.server.convert.pools import move_nodes_response
@@ -66,8 +67,10 @@ def simulate(
     response = simulation_pb2.WhatIfResponse(index=state.index, at_ms=fork.now_ms)
     response.before.CopyFrom(_utilization(fork))
     before = _queue_positions(state, call)
+    watch = BudgetWatch(state, call.scope)
     for row, step in enumerate(request.steps):
         response.outcomes.append(run.run_step(row, step))
+    response.budget_warnings.extend(watch.describe(fork.state))
     response.end_ms = fork.now_ms
     response.after.CopyFrom(_utilization(fork))
     changes = _queue_changes(before, _queue_positions(fork.state, call))
@@ -107,7 +110,7 @@ class _Simulation:
             if name == whatif.ADVANCE:
                 field = f"steps[{row}]"
                 return self._record_events(self._fork.advance(_parse_advance_ms(step)))
-            envelope = self._converter.to_envelope(step, self._fork.state)
+            envelope = self._converter.to_envelope(step, self._fork.state, self._fork.now_ms)
             if isinstance(envelope.command, FireTrigger):
                 confined = replace(envelope.command, quotas=self._call.scope.quotas)
                 envelope = replace(envelope, command=confined)

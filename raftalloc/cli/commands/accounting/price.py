@@ -254,7 +254,7 @@ def _print_outcome(
     if effective_ms and not connection.as_json:
         instants = " and ".join(map(format_utc, response.day_instants_ms or [effective_ms]))
         output.print_line(f"Effective time: {instants}.")
-    for note in response.notes:
+    for note in (*response.notes, *response.budget_warnings):
         output.print_line(f"warning: {note}", error=True)
 
 

@@ -103,7 +103,8 @@ def _set_up_team(connection: Connection, name: str, settings: dict[str, object])
         connection.call(lambda client: client.access.bind(request))
     output.print_line(f"quota {name}: {_describe_change(quota, known)}", error=True)
     warn_about_budgets(connection, known, response.quota)
-    for warning in connection.call(lambda client: check_budget_names(client, [quota])):
+    misspelt = connection.call(lambda client: check_budget_names(client, [quota]))
+    for warning in (*response.budget_warnings, *misspelt):
         output.print_line(f"warning: {warning}", error=True)
     if access is None:
         output.print_line(

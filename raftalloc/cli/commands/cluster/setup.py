@@ -144,6 +144,7 @@ def compare(connection: Connection, config: Config, *, prune: bool = False) -> P
     plan = Plan(config, prune=prune)
     connection.call(plan.compare)
     plan.check_reservations()
+    connection.call(plan.check_budgets)
     if not plan.sections:
         plan.notes.append(f"{config.path} has no queue settings, quotas, nodes or other set-up")
     if config.replica_sections:

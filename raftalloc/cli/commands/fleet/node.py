@@ -187,6 +187,8 @@ def register(
     connection.show(response, lambda: _print_node(response.node))
     for note in response.notes:
         output.print_line(f"note: {note}", error=True)
+    for warning in response.budget_warnings:
+        output.print_line(f"warning: {warning}", error=True)
     if attribute:
         _note_overridden_pool(request.attributes.get(POOL_ATTRIBUTE), response.node)
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftalloc.api.v1 import queue_pb2, quotas_pb2
+from raftalloc.api.v1 import queue_pb2, quotas_pb2, simulation_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
 from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets, warning_about_budgets
@@ -20,6 +20,7 @@ from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.client.handles.budget_names import check_budget_names
+from raftalloc.client.handles.budget_preview import preview_budgets
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import (
     build_spending_adjustment,
@@ -188,6 +189,7 @@ def _print_change(
     connection: Connection, response: quotas_pb2.SetQuotaResponse, settings: Mapping[str, Any]
 ) -> None:
     connection.show(response, lambda: _print_quota(response.quota))
+    _warn(response.budget_warnings)
     definition = definition_from_usage(response.quota, response.quota.agent_type)
     _warn_about_kinds(connection, [definition])
     note_unpaced_rates(connection, definition, settings.get("limits", ()))
@@ -320,7 +322,20 @@ def _plan_file_change(
     if gone := [name for name in content.deleted if name not in by_name]:
         output.print_line(f"not deleted, because not found: {', '.join(gone)}", error=True)
     _warn_about_kinds(connection, request.nodes)
-    return request, list(diff_quotas(request, by_name)), by_name
+    rows = list(diff_quotas(request, by_name))
+    if rows:
+        sent = without_unchanged_scope(request, by_name, changed={row[0] for row in rows})
+        _preview_budgets(connection, sent, by_name)
+    return request, rows, by_name
+
+
+def _preview_budgets(
+    connection: Connection,
+    request: quotas_pb2.ApplyQuotasRequest,
+    current: Mapping[str, quotas_pb2.QuotaUsage],
+) -> None:
+    steps = [simulation_pb2.WhatIfStep(apply_quotas=request)]
+    _warn(connection.call(lambda client: preview_budgets(client, steps, current)))
 
 
 def _print_file_diff(file: Path, content: QuotaFile, rows: DiffRows) -> None:
@@ -427,7 +442,7 @@ def adjust_spending(
     if not sign:
         raise InvalidRequest("KIND=AMOUNT", "has no amount", "for example, cost=-32")
     request = build_spending_adjustment(agent_type, kind, amount, reason, workflow)
-    connection.call(lambda client: client.quotas.adjust_spending(request))
+    _warn(connection.call(lambda client: client.quotas.adjust_spending(request)).budget_warnings)
     read = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
     response = connection.call(lambda client: client.quotas.get_quota_usage(read))
     connection.show(response, lambda: tables.print_budgets([response.quota], all_columns=True))
@@ -443,6 +458,7 @@ def delete_quota(connection: Connection, agent_type: AgentType) -> None:
         response,
         lambda: output.print_line(f"{agent_type} is deleted", note=f"index {response.index}"),
     )
+    _warn(response.budget_warnings)
 
 
 def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:

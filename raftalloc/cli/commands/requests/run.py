@@ -21,6 +21,7 @@ from raftalloc.api.gpu_cards import INDICES_ATTRIBUTE
 from raftalloc.api.machine_identity import HOSTNAME, shares_hardware
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.requests.payer import check_payer
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import DEFAULT_AGENT, use_own_agent
 from raftalloc.cli.job.labels import add_job_labels
@@ -189,7 +190,7 @@ def run(
     if shutil.which(command[0]) is None:  # Fail before waiting in the queue.
         exists = os.sep in command[0] and Path(command[0]).exists()
         raise _start_failure(connection, command[0], errno.EACCES if exists else errno.ENOENT)
-    runner = _Runner(connection, request, command, job, notice_ms / 1000)
+    runner = _Runner(connection, request, command, job, notice_ms / 1000, options.agent_type)
     exit_code = connection.call(runner.run)
     runner.pass_on_interrupt()
     raise typer.Exit(exit_code)
@@ -233,7 +234,9 @@ class _Runner:
         command: list[str],
         options: JobOptions,
         notice_s: float,
+        named_type: str,
     ) -> None:
+        self._named_type = named_type
         self._connection = connection
         self._request = request
         self._command = command
@@ -347,6 +350,8 @@ class _Runner:
         suppliers = await deadline.read(
             lambda: supplier_variables(session.client, allocation._message)
         )
+        for warning in await check_payer(session.client, self._request, self._named_type):
+            notify(f"warning: {warning}")
         return _Grant(allocation, supervisor, devices, numbers, suppliers)
 
     def _handle_signals(self, signals: tuple[signal.Signals, ...]) -> None:

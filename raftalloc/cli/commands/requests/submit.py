@@ -9,6 +9,7 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
+from raftalloc.cli.commands.requests.payer import check_payer
 from raftalloc.cli.commands.requests.tables import allocation_table, describe_imposed_end
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import use_own_agent
@@ -86,6 +87,9 @@ def submit(
         receipt = Receipt()
         await Submitter(client).submit(request, receipt, deadline)
         result: allocator_pb2.AllocateResponse = receipt.response
+        if not result.HasField("rejected"):
+            for warning in await check_payer(client, request, options.agent_type):
+                output.print_line(f"warning: {warning}", error=True)
         queued = queued_part(result)
         if follow and queued is not None and (queued.waiting_count or not result.replayed):
             if not connection.as_json:

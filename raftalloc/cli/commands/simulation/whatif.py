@@ -143,6 +143,8 @@ def what_if(
 
     response = connection.call(call)
     connection.show(response, lambda: _print_simulation(shown, response))
+    for warning in response.budget_warnings:
+        output.print_line(f"warning: {warning}", error=True)
     if response.has_incomplete_budgets:
         problem = "the new budgets lack their earlier spending, because the rollups lag; try again"
         output.print_line(f"warning: {problem}", error=True)

@@ -68,7 +68,7 @@ function openForm(title, form, offered, existing) {
     draw([!existing && h("p", "Quota ", h("strong", h("bdi", values.name))), diff(preview.changes), excess(preview.warnings, values), doubts(preview.notes), error && problem(error)], buttons, async () => {
       const args = toArguments(values);
       showDiff(values, preview, true);
-      showDiff(values, preview, false, await perform("edit_quota", args, () => `Quota ${args.name} is ${existing ? "updated" : "created"}.`));
+      showDiff(values, preview, false, await perform("edit_quota", args, (data) => [`Quota ${args.name} is ${existing ? "updated" : "created"}.`, ...(data.budget_warnings ?? []).map((each) => `Warning: ${each}.`)].join(" ")));
     });
     document.querySelector("dialog[open] button")?.focus();
   };
