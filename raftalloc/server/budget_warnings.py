@@ -58,12 +58,12 @@ class BudgetWatch:
         """Return a warning for each budget that is newly overcommitted, or removed with its spending."""
         warnings = list(self._describe_overcommitted(state))
         lost = [each for each in work.counted(self._spent, 2) if not _has_budget(state, *each)]
-        if lost:
-            defined = _defined_quotas(state)
-            created = [each for each in defined if each not in self._defined]
-            warnings += (self._describe_forgotten(state, *each, created) for each in lost)
-        if omitted := warnings[WARNINGS_MAX:]:
-            rest = f"this change overcommits or forgets {len(omitted)} more budgets; see `raftalloc quota list`"
+        omitted = len(warnings) + len(lost) - WARNINGS_MAX
+        if shown := lost[: max(0, WARNINGS_MAX - len(warnings))]:
+            created = [each for each in _defined_quotas(state) if each not in self._defined]
+            warnings += (self._describe_forgotten(state, *each, created) for each in shown)
+        if omitted > 0:
+            rest = f"this change overcommits or forgets {omitted} more budgets"
             return [*warnings[:WARNINGS_MAX], rest]
         return warnings
 
