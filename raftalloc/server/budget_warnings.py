@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.model.quotas.periods import (
     LIFETIME,
     budget_unit,
@@ -138,8 +139,9 @@ def _shortfall(state: State, account: Account, held: int) -> int:
     is_committed = account.remaining_at(state.now_ms) - balance >= SECOND_MS
     shortfall = -balance if is_committed else 0
     if account.has_later_commitments:
-        return max(shortfall, -account.uncommitted_later(account.ends_ms))
-    return shortfall
+        shortfall = max(shortfall, -account.uncommitted_later(account.ends_ms))
+    beside_windows = account.uncommitted_beside_windows(state.now_ms + DURATION_MS_MAX)
+    return max(shortfall, -(beside_windows or 0))
 
 
 def _describe_shortfall(owned: _Owned, shortfall: _Shortfall) -> str:
@@ -149,7 +151,7 @@ def _describe_shortfall(owned: _Owned, shortfall: _Shortfall) -> str:
     effect = "is preempted once it is spent" if budget.at_zero == PREEMPT else "runs on"
     return (
         f"this change overcommits the budget {_format(budget)} of {owner}quota {owned.quota} by {amount}; "
-        f"work with a duration {effect}, and `raftalloc quota show {shlex.quote(owned.quota)}` lists it"
+        f"the committed work {effect}; see `raftalloc quota show {shlex.quote(owned.quota)}`"
     )
 
 

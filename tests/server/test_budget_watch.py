@@ -3,11 +3,13 @@
 import pytest
 
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
+from raftalloc.core.model.accounting.billing import MeterReading
 from raftalloc.core.model.commands import DeleteQuota
 from raftalloc.server.budget_warnings import BudgetWatch, describe_missing_quota
 from tests.core.support.budgets import set_prices, set_quota
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import DAY, HOUR, Harness
+from tests.core.throttle.harness import NAME, Holder, ThrottleHarness, caller, cost
 
 
 @pytest.fixture
@@ -45,6 +47,32 @@ def test_rise_in_a_later_period_overcommits(harness):
     harness.submit(allocate("lab", cpu=1_000, duration_ms=3 * DAY))
     (warning,) = warnings(harness, set_prices({"cpu": 1}, None, (DAY, {"cpu": 10}, {})))
     assert "of quota lab by 140;" in warning
+
+
+@pytest.mark.parametrize("start_ms", [HOUR, 3 * DAY])
+def test_price_rise_overcommits_a_booked_window(harness, start_ms):
+    harness.submit(reserve("lab", cpu=8_000, start_ms=start_ms, duration_ms=10 * HOUR))
+    assert warnings(harness, set_prices({"cpu": 1.25})) == []
+    (warning,) = warnings(harness, set_prices({"cpu": 2}))
+    assert "of quota lab by 60;" in warning
+
+
+def test_dearer_tokens_overcommit_the_calls_in_flight():
+    harness = ThrottleHarness()
+    harness.submit(
+        set_prices({}, {NAME: {"tokens": 10_000}}), set_quota("lab", budgets={"cost": "10/day"})
+    )
+    held = cost(1, tokens=900)
+    reading = MeterReading(True, need=held, want=held, least=held)
+    assert (
+        Holder(harness, caller("lab", "lab")).request_tokens(need=cost(1), billing=reading).granted
+    )
+    watch = BudgetWatch(harness.state, CLUSTER_WIDE)
+    rise = (harness.now_ms + 1, {}, {NAME: {"tokens": 20_000}})
+    harness.submit(set_prices({}, {NAME: {"tokens": 10_000}}, rise))
+    harness.advance(1)
+    (warning,) = watch.describe(harness.state)
+    assert "of quota lab by 8;" in warning
 
 
 def test_open_ended_spending_is_not_blamed_on_a_change(harness):

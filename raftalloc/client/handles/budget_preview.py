@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from raftalloc.api.v1.quotas_pb2 import ApplyQuotasRequest, QuotaUsage
+from raftalloc.api.v1.reservations_pb2 import ListReservationsRequest
 from raftalloc.api.v1.simulation_pb2 import WhatIfRequest, WhatIfStep
 from raftalloc.client.client import Client, call_timeout
 from raftalloc.errors import RaftallocError
@@ -19,12 +20,15 @@ async def preview_budgets(
     """Simulate the steps, and return their budget warnings. `current` has the quotas that the caller sees."""
     if "root" not in current:  # The simulation would record a denial for any other step.
         steps = [each for each in steps if _stays_in_view(each, current)]
-    if not (steps and _may_matter(steps, current)):
+    if not (steps and _has_budgets(steps, current)):
         return []
-    if len(steps) > WHAT_IF_STEPS_MAX:
-        return [f"{_UNCHECKED}: over {WHAT_IF_STEPS_MAX} nodes change their prices"]
+    is_forgetful = any(_touches_spending(each.apply_quotas, current) for each in steps)
     timeout = max(call_timeout(client), _TIMEOUT_SECONDS)
     try:
+        if not (is_forgetful or await _has_work(client, current)):
+            return []  # Spare the cluster a simulation.
+        if len(steps) > WHAT_IF_STEPS_MAX:
+            return [f"{_UNCHECKED}: the plan has over {WHAT_IF_STEPS_MAX} changes that affect them"]
         response = await client.simulation.what_if(WhatIfRequest(steps=steps), timeout=timeout)
     except RaftallocError as error:
         return [f"{_UNCHECKED}: {error}"]
@@ -40,18 +44,19 @@ def _stays_in_view(step: WhatIfStep, current: Mapping[str, QuotaUsage]) -> bool:
     )
 
 
-def _may_matter(steps: Sequence[WhatIfStep], current: Mapping[str, QuotaUsage]) -> bool:
-    """Spare the cluster a simulation if no budget has work to pay for, or spending to lose."""
+def _has_budgets(steps: Sequence[WhatIfStep], current: Mapping[str, QuotaUsage]) -> bool:
     changes = [each.apply_quotas for each in steps]
-    if any(_touches_spending(each, current) for each in changes):
-        return True
-    quotas = current.values()
-    if any(budget.committed_unit_s for each in quotas for budget in each.budgets):
-        return True
-    allowances = [each.allowance for each in quotas]
+    allowances = [each.allowance for each in current.values()]
     allowances += (node.allowance for each in changes for node in each.nodes)
-    has_budgets = any(each.budgets or each.workflow_budgets for each in allowances)
-    return has_budgets and any(each.allocations_count for each in quotas)
+    return any(each.budgets or each.workflow_budgets for each in allowances)
+
+
+async def _has_work(client: Client, current: Mapping[str, QuotaUsage]) -> bool:
+    if any(each.allocations_count for each in current.values()):
+        return True
+    if any(budget.committed_unit_s for each in current.values() for budget in each.budgets):
+        return True
+    return bool((await client.reservations.list(ListReservationsRequest())).reservations)
 
 
 def _touches_spending(change: ApplyQuotasRequest, current: Mapping[str, QuotaUsage]) -> bool:

@@ -31,6 +31,10 @@ WANTED = {
         "UNKNOWN_RATE_LIMIT",
         "a limit affects only its own callers",
     ),
+    "jobs.job_of_a_misspelt_type_runs_with_a_warning": (
+        [0, "ran\n", False],
+        "run names the closest budget",
+    ),
     "prices.billed_currency_is_fixed": (["EUR", 2], "only a correction relabels a closed bill"),
     "prices.removed_price_keeps_its_bill": (0, "a price ends from now"),
     "prices.late_price_leaves_the_past": (2, "only a cluster's first prices cover its past"),

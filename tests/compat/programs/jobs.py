@@ -88,3 +88,22 @@ def loop_ends_after_a_termination(manager):
 @gives(3)
 def exited_command_keeps_its_code_at_the_end_of_its_duration(manager):
     return shell.run(f"{RUN} --duration 5s -- sh -c 'sleep 600 & exit 3'")[0]
+
+
+@gives([0, "ran\n", True])
+def job_of_a_misspelt_type_runs_with_a_warning(manager):
+    manager.set_quota("research", budgets={"cpu": "100h/month"})
+    try:
+        code, output, errors = shell.run(f"{RUN} --type reserch -- echo ran")
+    finally:
+        manager.delete_quota("research")
+    return code, output, "research" in errors
+
+
+@gives([0, "ran\n", ""])
+def job_without_a_type_is_quiet_beside_a_budget(manager):
+    manager.set_quota("research", budgets={"cpu": "100h/month"})
+    try:
+        return shell.run(f"{RUN} -- echo ran")
+    finally:
+        manager.delete_quota("research")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftalloc import Forbidden, Rejected, SyncResourceManager
-from raftalloc.api.v1 import fleet_pb2, pools_pb2
+from raftalloc.api.v1 import access_pb2, fleet_pb2, pools_pb2
 from raftalloc.config import load_config
 from raftalloc.config.writer import to_yaml
 from raftalloc.server.setup.plan import Plan
@@ -196,3 +196,54 @@ def test_denials_are_applied_once_and_never_pruned(manager, path):
     assert apply_text(manager, path, text) == []
     other = text.replace("bob", "eve")
     assert apply_text(manager, path, other, prune=True) == ["create former_principals.eve"]
+
+
+@pytest.mark.slow
+def test_a_tenant_is_warned_about_its_own_budgets_without_a_denial(path):
+    async def plan_notes(client, text):
+        path.write_text(text)
+        plan = Plan(load_config(path, {}, embedded=True), prune=True)
+        await plan.compare(client)
+        await plan.check_budgets(client)
+        return plan.notes
+
+    async def ask_about(client, agent_type):
+        question = access_pb2.CanIRequest(
+            permission="allocate", quota=agent_type, with_budget_warnings=True
+        )
+        return list((await client.access.can_i(question)).budget_warnings)
+
+    async def scenario(harness):
+        budget = "budgets: {cost: 100/30d}"
+        fleet = "nodes: {n: {cpu: 8, attributes: {class: %s}}}\n"
+        await apply_as(
+            harness.admin,
+            path,
+            fleet % "spot" + "prices: {rates: {'cpu:spot': 1, 'cpu:dear': 4}}\n"
+            f"quotas: {{risk: , kid: {{parent: risk, {budget}}}, rival: {{{budget}}}}}",
+        )
+        for team in ("kid", "rival"):
+            await harness.admin.allocator.allocate(
+                auth.request(team, duration_ms=90 * auth.HOUR_MS)
+            )
+        tenant = await harness.as_principal("ann", "quota-admin", quota="risk")
+        renamed = "quotas: {child: {parent: risk, budgets: {cost: 40/30d}}, kid: {parent: child}}"
+        overcommitted, forgotten = await plan_notes(tenant, renamed)
+        assert "cost=40/30d of quota child" in overcommitted
+        assert "quota adjust child" in forgotten
+        assert await plan_notes(tenant, "prices: {rates: {'cpu:spot': 9}}") == []
+        assert (
+            await ask_about(await harness.as_principal("bot", "agent", quota="rivl"), "rivl") == []
+        )
+        assert "is rival" in (await ask_about(harness.admin, "rivl"))[0]
+        role = access_pb2.Role(name="racker", permissions=["register-nodes", "manage-nodes"])
+        await harness.admin.access.set_role(access_pb2.SetRoleRequest(role=role))
+        machine = await harness.as_principal("machine", "racker")
+        response = await machine.fleet.register_node(
+            fleet_pb2.RegisterNodeRequest(
+                node_id="n", capacity={"cpu": 8_000}, attributes={"class": "dear"}, static=True
+            )
+        )
+        assert response.budget_warnings == ["this change overcommits a budget that you may not see"]
+
+    auth.run(scenario)
