@@ -101,7 +101,9 @@ class AccessMixin(ManagerBase):
     ) -> bool:
         """Return whether this manager has a permission, such as `allocate`, for the given target."""
         names = _check_names(permission=permission, quota=quota, pool=pool)
-        request = access_pb2.CanIRequest(priority=_optional_priority(priority), **names)
+        request = access_pb2.CanIRequest(
+            priority=_optional_priority(priority), with_budget_warnings=False, **names
+        )
         return (await self._client.access.can_i(request)).allowed
 
 

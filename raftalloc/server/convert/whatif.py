@@ -6,7 +6,7 @@ or fencing token is filled in from that copy.
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.api.v1 import allocator_pb2, analytics_pb2, quotas_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.core.decide import quotas
 from raftalloc.core.model import commands
 from raftalloc.core.query import views
@@ -15,12 +15,9 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import local_requests, requests
 from raftalloc.server.convert import quotas as convert_quotas
-from raftalloc.server.convert.costs import to_set_prices
 from raftalloc.server.convert.quotas import check_targets, parse_adjustments, parse_apply_quotas
 from raftalloc.server.convert.reservations import match_quota
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
-from raftalloc.server.edits.prices.context import edit_time_ms, has_usage
-from raftalloc.server.edits.prices.resolve import resolve_prices
 from raftalloc.values.settings import WHAT_IF_STEPS_MAX
 
 if TYPE_CHECKING:
@@ -62,9 +59,9 @@ class StepConverter:
         self._principal = principal
 
     def to_envelope(
-        self, step: simulation_pb2.WhatIfStep, state: State, now_ms: int = 0
+        self, step: simulation_pb2.WhatIfStep, state: State
     ) -> commands.CommandEnvelope:
-        """Convert any step other than `advance_ms`. `now_ms` dates a price. Raises InvalidRequest."""
+        """Convert any step other than `advance_ms` and `edit_prices`. Raises InvalidRequest."""
         name = step_name(step)
         request = getattr(step, name)
         if isinstance(request, str):  # `lose_node` and `return_node` hold just a node id.
@@ -75,8 +72,6 @@ class StepConverter:
             command = local_requests.place(state, request, allocate)
         elif name == "reserve":
             command = match_quota(state, request, self._within)
-        elif name == "edit_prices":
-            command = _edit_prices(request, state, now_ms)
         elif name in _CUSTOM_STEPS:
             command = _CUSTOM_STEPS[name](request, state)
         else:
@@ -116,21 +111,6 @@ def _cancel(request: allocator_pb2.CancelRequest, state: State) -> commands.Comm
     completed.CopyFrom(request)
     completed.agent_id = request.agent_id or (waiting.agent_id if waiting else PLACEHOLDER_AGENT)
     return requests.parse_cancel(completed)
-
-
-def _edit_prices(
-    request: analytics_pb2.EditPricesRequest, state: State, now_ms: int
-) -> commands.Command:
-    if not request.HasField("patch"):
-        raise InvalidRequest("patch", "is required", "name the prices to change")
-    result = resolve_prices(
-        request.patch,
-        state.prices,
-        edit_time_ms(state, now_ms),
-        has_usage=has_usage(state),
-        has_layers=state.rules.layered_prices,
-    )
-    return to_set_prices(result.prices)
 
 
 def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> commands.Command:

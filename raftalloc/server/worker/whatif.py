@@ -11,7 +11,7 @@ from raftalloc.core.access.owners import Owner, event_owner, find_current_owner
 from raftalloc.core.access.tenant_events import redact_rejection_event, visible_event, work_id
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
-from raftalloc.core.model.commands import Allocate, Migrate
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Migrate, Origin
 from raftalloc.core.model.events import Event, Refused
 from raftalloc.core.model.scheduling.reservation_templates import FireTrigger
 from raftalloc.core.query import views
@@ -22,9 +22,12 @@ from raftalloc.server import validation
 from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.budget_warnings import BudgetWatch
 from raftalloc.server.convert import explain, responses, whatif
+from raftalloc.server.convert.costs import to_set_prices
 from raftalloc.server.convert.events import event_to_proto
 from raftalloc.server.convert.pools import move_nodes_response
 from raftalloc.server.convert.responses import allocate_response
+from raftalloc.server.edits.prices.context import edit_time_ms, has_usage
+from raftalloc.server.edits.prices.resolve import resolve_prices
 from raftalloc.server.status import rejection_to_proto
 from raftalloc.server.worker.simulated_budgets import SimulatedBudgets
 from raftalloc.service.fsm.engine import affected_ids
@@ -35,8 +38,7 @@ from raftalloc.service.watch.subscriptions import LoggedEvent
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftalloc.api.v1 import allocator_pb2, usage_pb2
-    from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.api.v1 import allocator_pb2, analytics_pb2, usage_pb2
     from raftalloc.core.state.root import State
     from raftalloc.server.convert.placement import DefaultPolicy
     from raftalloc.server.rpc import Call
@@ -110,7 +112,10 @@ class _Simulation:
             if name == whatif.ADVANCE:
                 field = f"steps[{row}]"
                 return self._record_events(self._fork.advance(_parse_advance_ms(step)))
-            envelope = self._converter.to_envelope(step, self._fork.state, self._fork.now_ms)
+            if name == "edit_prices":
+                envelope = self._edit_prices(step.edit_prices)
+            else:
+                envelope = self._converter.to_envelope(step, self._fork.state)
             if isinstance(envelope.command, FireTrigger):
                 confined = replace(envelope.command, quotas=self._call.scope.quotas)
                 envelope = replace(envelope, command=confined)
@@ -129,6 +134,20 @@ class _Simulation:
         except TooMuch as error:
             remedy = "use a shorter advance, smaller requests or fewer steps"
             raise InvalidRequest(field, str(error), remedy) from error
+
+    def _edit_prices(self, request: analytics_pb2.EditPricesRequest) -> CommandEnvelope:
+        """Merge a patch with the price list, as the leader would at the simulated time."""
+        if not request.HasField("patch"):
+            raise InvalidRequest("patch", "is required", "name the prices to change")
+        state = self._fork.state
+        result = resolve_prices(
+            request.patch,
+            state.prices,
+            edit_time_ms(state, self._fork.now_ms),
+            has_usage=has_usage(state),
+            has_layers=state.rules.layered_prices,
+        )
+        return CommandEnvelope(to_set_prices(result.prices), Origin(self._call.principal))
 
     def _command_outcome(
         self, envelope: CommandEnvelope, step_result: StepResult

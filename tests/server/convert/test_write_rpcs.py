@@ -12,6 +12,7 @@ from tools.support.genesis import new_state
 
 METHODS = [method for service in SERVICES.values() for method in service.methods]
 STEPS = [field.name for field in simulation_pb2.WhatIfStep.DESCRIPTOR.fields if field.message_type]
+STEPS.remove("edit_prices")  # The worker merges it with the price list.
 
 
 @pytest.mark.parametrize("request_type", WRITE_RPCS)

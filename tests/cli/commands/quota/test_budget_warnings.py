@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from raftalloc.api.v1.simulation_pb2 import WhatIfStep
+from raftalloc.errors import InvalidRequest
+
 pytestmark = pytest.mark.slow
 
 DATA = "limits:\n  teams:\n    {0}: {{budgets: {{cost: 1/30d}}}}\n  agent_types:\n    etl: {{parent: {0}}}\n"
@@ -82,6 +85,11 @@ def test_plan_names_the_budgets_that_the_whole_file_overcommits(cli, job, text, 
 def test_manager_logs_an_overcommitted_budget(replica, job, caplog):
     replica.update_prices({"cpu": {"spot": 10}})
     assert overcommitted(caplog.text) == {"lab": 800}
+
+
+def test_simulated_price_edit_needs_a_patch(replica):
+    with pytest.raises(InvalidRequest, match=r"steps\[0\].edit_prices.patch"):
+        replica.what_if(WhatIfStep(edit_prices={}))
 
 
 def test_rename_gives_the_command_that_carries_the_spending_over(cli, replica):
