@@ -10,6 +10,7 @@ import pytest
 from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
+    analytics_pb2,
     events_pb2,
     fleet_pb2,
     pools_pb2,
@@ -359,6 +360,7 @@ def test_every_step_type_runs():
         Step(adjust_quota=adjusted("b")),
         Step(change_quota=simulation_pb2.ChangeQuotaStep(node=quotas_pb2.QuotaNode(name="b"))),
         Step(set_queue=queue_pb2.SetQueueRequest(ageing_ms=60_000)),
+        Step(edit_prices=analytics_pb2.EditPricesRequest(patch={"timezone": "Europe/Berlin"})),
         Step(measure_node=fleet_pb2.MeasureNodeRequest(node_id="n9", shares={"cpu": 900})),
         Step(advance_ms=60_000),
     ]  # fmt: skip
