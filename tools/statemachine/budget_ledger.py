@@ -140,7 +140,8 @@ class BudgetLedger:
 
     def spent(self, quotas: Iterable[str], from_ms: int, now_ms: int) -> Fraction:
         """Return what some quotas have been billed since a time."""
-        runs = [each for each in (*self._ended, *self._live.values()) if each.quota in quotas]
+        ended = (each for each in self._ended if each.end_ms > max(from_ms, each.start_ms))
+        runs = [each for each in (*ended, *self._live.values()) if each.quota in quotas]
         totals = _running_totals(runs, COST, (from_ms, now_ms))
         return totals[now_ms] - totals[from_ms]
 
