@@ -1882,6 +1882,7 @@ class CallPricing(_message.Message):
     TAKES_COMMITMENTS_FIELD_NUMBER: _builtins.int
     REST_PROVIDER_FIELD_NUMBER: _builtins.int
     OWN_DIMENSIONS_FIELD_NUMBER: _builtins.int
+    PRICES_FIELD_NUMBER: _builtins.int
     list_provider: _builtins.str
     """If the model's token prices are all imported, their provider in genai-prices. Calls should then
     carry their own cost.
@@ -1920,6 +1921,12 @@ class CallPricing(_message.Message):
     def own_dimensions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The kinds of token for which the model has its own price, named as the fields of a `Bill`."""
 
+    @_builtins.property
+    def prices(self) -> Global___Bill:
+        """The cost of one unit of each field of a bill, in 10^-12 of the currency. A client can thus tell
+        which bills to report at once.
+        """
+
     def __init__(
         self,
         *,
@@ -1935,10 +1942,11 @@ class CallPricing(_message.Message):
         takes_commitments: _builtins.bool = ...,
         rest_provider: _builtins.str = ...,
         own_dimensions: _abc.Iterable[_builtins.str] | None = ...,
+        prices: Global___Bill | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "own_dimensions", b"own_dimensions", "quota", b"quota", "requests_priced", b"requests_priced", "rest_provider", b"rest_provider", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "own_dimensions", b"own_dimensions", "prices", b"prices", "quota", b"quota", "requests_priced", b"requests_priced", "rest_provider", b"rest_provider", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.known_lists import KnownLists
 from raftalloc.client.throttle.pricing.loader import loader
+from raftalloc.client.throttle.reports import REPORT_WAIT_S, Report, Reports, size_of
 from raftalloc.client.throttle.state import (
     TOKEN_REQUEST_DEADLINE_S,
     TOKEN_REQUEST_TIMEOUT_S,
@@ -73,6 +74,7 @@ class Driver:
         self.bound_permits: dict[int, tuple[asyncio.AbstractEventLoop, int]] = {}
         self.async_waiters: dict[Waiter, asyncio.AbstractEventLoop] = {}
         self.service = service
+        self._reports = Reports()
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._sleep: asyncio.Task[None] | None = None
@@ -125,6 +127,29 @@ class Driver:
             self.wake()
             await asyncio.sleep(0.005)
 
+    def report(self, sequence: int, bill: Bill, estimate: Bill = 0) -> Report | None:
+        """Start the report that a settled call's response should wait for, if any. This does no I/O.
+
+        `sequence` is the state's `next_sequence` as of the settlement. For the bills, see `size_of`.
+        """
+        pricing = self.pricing()
+        if pricing is None or self._is_closed:
+            return None
+        size = size_of(bill, estimate, pricing)
+        with self.lock:
+            state = self.state
+            state.meter.reports_each_call = size >= 1
+            if state.token_requests_ended >= sequence:
+                return None
+            if size < 1 and self._reports.share(sequence, size):
+                return None
+            if state.is_in_outage or self.service.is_outage(REPORT_WAIT_S):
+                return None
+            state.report_now(sequence)
+            report = Report(self._reports.expect(sequence), self.loop)
+        self.wake()
+        return None if self.loop.is_closed() else report
+
     def pricing(self) -> throttle_pb2.CallPricing | None:
         return self.state.meter.pricing
 
@@ -159,6 +184,8 @@ class Driver:
         if request is not None:
             with contextlib.suppress(RaftallocError):  # The hold then expires.
                 await self._send_last(request)
+        with self.lock:
+            self._reports.confirm(math.inf)
 
     async def _send_last(self, request: throttle_pb2.DrawRequest) -> None:
         """Send the final report, and confirm its reply if the cluster asks for that."""
@@ -197,6 +224,10 @@ class Driver:
                     billed=(bill, bill - slack, bill > LANE),
                 )
             request = self.state.poll(now, self.service.is_outage)
+            if self.state.is_in_outage:
+                self._reports.give_up()
+            else:
+                self._reports.confirm(self.state.token_requests_ended)
             delay = self.state.next_poll(now) - now
             is_asleep = self.state.is_asleep
             must_remind = self.state.place.take_reminder()

@@ -28,6 +28,8 @@ class Meter:
         takes_cost: Whether bills should carry the costs of calls.
         slack: The part of the running calls' estimates that they have not yet incurred.
         start: The bill of the latest call with slack, as of its admission.
+        reports_each_call: Whether the latest call was too dear to share a report. The stock then hides no
+            finished call, so it is not billed if the process dies.
         unmetered_calls: The number of settled calls that reported no usage.
         committed: The usage that settled calls may still add to their estimates.
     """
@@ -41,6 +43,7 @@ class Meter:
         self.takes_cost = False
         self.slack = 0
         self.start = 0
+        self.reports_each_call = False
         self.unmetered_calls = 0
         self.committed = 0
         self._ended = self._reported = self._estimated = 0
@@ -133,7 +136,9 @@ class Meter:
             reading.MergeFrom(MeterReading(least=bills.to_proto(self.need)))
         if self.start:
             start = bills.scale(queued - queue.slack, 1) or self.start
-            accrued = running - self.slack + bills.scale(start, stock & LANE)
+            unused = 1 if self.reports_each_call else start  # An empty bill would mean the whole hold.
+            start = start if queued else unused
+            accrued = running - self.slack + bills.scale(unused, stock & LANE)
             reading.MergeFrom(
                 MeterReading(
                     start=bills.to_proto(start, COUNT_MAX),

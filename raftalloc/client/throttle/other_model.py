@@ -8,6 +8,7 @@ from raftalloc.client.throttle.driver import Driver, clock
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.client.throttle.reports import Report
     from raftalloc.client.throttle.usage import TokenUsage
 
 
@@ -24,11 +25,15 @@ class OtherModel:
     def pricing(self) -> CallPricing | None:
         return self._driver.pricing()
 
-    def charge(self, usage: TokenUsage) -> None:
-        """Bill a usage from `price_call`, in place of an earlier estimate. This does no I/O."""
+    def charge(self, usage: TokenUsage) -> Report | None:
+        """Bill a usage from `price_call`, in place of an earlier estimate. See `Driver.report`."""
         bill = of_usage(1, usage)
         with self._driver.update() as state:
-            if self._estimate is not None:
-                state.amend(ZERO, self._estimate, bill, usage.estimated)
-                state.flush(clock())  # The permit's hold is about to end.
-                self._estimate = bill if usage.estimated else None
+            earlier = self._estimate
+            if earlier is None:
+                return None
+            state.amend(ZERO, earlier, bill, usage.estimated)
+            state.flush(clock())  # The permit's hold is about to end.
+            self._estimate = bill if usage.estimated else None
+            sequence = state.next_sequence
+        return self._driver.report(sequence, bill, earlier)

@@ -6,7 +6,7 @@ eighth of that, within 10 to 125 ms. It reports use within two spacings and requ
 
 If the buckets take over a second to fill, a call of under a sixteenth of the burst is reported later: within
 a quarter of that time, 4 s after its admission, and 1.5 s after its end. An agent that makes one short call
-after another thus sends one token request per call.
+after another thus sends one token request per call. A report that a response waits for is not paced.
 """
 
 import math

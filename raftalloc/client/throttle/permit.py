@@ -18,6 +18,7 @@ from raftalloc.client.throttle.bill import excess as bill_excess
 from raftalloc.client.throttle.cost import Cost, check_cost, excess, maximum
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.feedback import LIMIT, PAUSE_S_MAX, SUCCESS, CallOutcome, ErrorScope
+from raftalloc.client.throttle.reports import Report
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import Source
 from raftalloc.errors import InvalidRequest
@@ -33,7 +34,16 @@ class Permit:
     `UNKNOWN` after any other exception. A permit that is garbage collected costs its estimate too.
     """
 
-    __slots__ = ("_admitted_at", "_bill", "_committed", "_driver", "_estimate", "_slack", "_source")
+    __slots__ = (
+        "_admitted_at",
+        "_bill",
+        "_committed",
+        "_driver",
+        "_estimate",
+        "_slack",
+        "_source",
+        "_unreported",
+    )
 
     def __init__(
         self,
@@ -52,6 +62,8 @@ class Permit:
         self._estimate = estimate
         self._slack = slack
         self._committed: Bill = 0
+        # The latest settlement's token request and bill, and the estimate that the cluster has until then.
+        self._unreported: tuple[int, Bill, Bill] | None = None
 
     @property
     def settled(self) -> bool:
@@ -127,6 +139,7 @@ class Permit:
             actual, bill, is_estimated = self._measure(tokens, input_tokens, output_tokens, usage)
             if self._bill is not None:
                 state.amend(excess(actual, self._estimate), self._bill, bill, is_estimated)
+                self._unreported = state.next_sequence, bill, self._bill
                 self._estimate = maximum(actual, self._estimate)
                 self._bill = bill if is_estimated else None
 
@@ -228,6 +241,7 @@ class Permit:
             if is_unmetered:
                 driver.state.meter.unmetered_calls += 1
             billed = self._bill or 0, bill, is_estimated
+            self._unreported = driver.state.next_sequence, bill, billed[0] - self._slack
             self._estimate, self._bill = actual, bill if is_estimated else None
             is_due = driver.state.settle(
                 source, estimate, actual, clock(), outcome, delay, reason, scope, billed
@@ -277,6 +291,15 @@ def biller_of(permit: Permit) -> str:
     state = permit._driver.state
     pricing = state.meter.pricing
     return f"{pricing.cluster}/{quote(state.caller.name)}" if pricing and pricing.cluster else ""
+
+
+def start_report(permit: Permit) -> Report | None:
+    """Report the latest settlement at once, unless it may share a later report. This does no I/O."""
+    unreported, permit._unreported = permit._unreported, None
+    if unreported is None:
+        return None
+    sequence, bill, estimate = unreported
+    return permit._driver.report(sequence, bill + permit._committed, estimate)
 
 
 def commit_rest(permit: Permit, hold: TokenUsage, billed: TokenUsage) -> None:

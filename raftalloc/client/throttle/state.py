@@ -126,6 +126,7 @@ class LimiterState:
 
         self._outstanding: _TokenRequest | None = None
         self._sequence = 0
+        self._is_awaited = False  # A response is waiting for the next token request.
         self._is_in_line = False
         self._sent_at = -math.inf
         self._report_from = -math.inf  # A prompt report is due one interval after this.
@@ -294,6 +295,10 @@ class LimiterState:
         self._report_at = now
         return self._sequence + 1
 
+    def report_now(self, sequence: int) -> None:
+        """Send a token request without pacing, unless it has been sent, because a response waits for it."""
+        self._is_awaited |= sequence > self._sequence
+
     def ask_pricing(self, now: float) -> None:
         """Make sure that a token request is on its way, whose response gives `Meter.pricing`."""
         if self._outstanding is None:
@@ -312,6 +317,15 @@ class LimiterState:
             return self._stopped is not None
         give_up_at = min(deadline, outage.since + self._outage_timeout)
         return self._stopped is not None or now >= give_up_at
+
+    @property
+    def is_in_outage(self) -> bool:
+        return self._outage is not None
+
+    @property
+    def next_sequence(self) -> int:
+        """The number of the token request that will report a change that is made now."""
+        return self._sequence + 1
 
     @property
     def token_requests_ended(self) -> int:
@@ -647,6 +661,8 @@ class LimiterState:
     def _next_request_at(self) -> float:
         if self._outstanding is not None:
             return self._overdue_at
+        if self._is_awaited:
+            return self._sent_at
         if self._refusal is not None and self._refusal.sleeper not in (None, self._queue.head):
             return self._pacer.ready_at  # The place in line is for a call that has gone.
         due = min(self._report_at, self._deferred_at)
@@ -696,7 +712,8 @@ class LimiterState:
         self._outstanding = _TokenRequest(
             need, self._feedback, list(self._queue.non_waiting), head, timeout_ms
         )
-        self.is_background = not (head or want[0] or self._is_in_line or self._report_at < math.inf)
+        is_prompt = self._is_awaited or self._report_at < math.inf
+        self.is_background = not (head or want[0] or self._is_in_line or is_prompt)
         self._deferred_at = math.inf
         self._is_in_line = request.wait
         self._feedback = Feedback()
@@ -705,13 +722,18 @@ class LimiterState:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         self._sent_at, self._overdue_at = now, now + TOKEN_REQUEST_TIMEOUT_S
         self._report_from = now
-        self._pacer.record_request(now)
+        if not self._is_awaited:  # Otherwise the next call would pay for this report.
+            self._pacer.record_request(now)
+        self._is_awaited = False
         self._report_at = now + self._pacer.report_interval if any(self._hold.stock) else math.inf
         return request
 
     def _size_request(self, now: float) -> tuple[Cost, Cost]:
         """Give back surplus stock, and return the smallest and the largest useful grant."""
         head = self._queue.head
+        if self._is_awaited and head is None:  # A sample that ended now would miss a loop's next call.
+            self._hold.expire(now)
+            return ZERO, ZERO
         ahead = self._demand.predict(
             self._hold.admitted, head.since if head else None, now, self._pacer.horizon
         )

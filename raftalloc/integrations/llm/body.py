@@ -7,6 +7,7 @@ and can reuse the connection only if that continues where the first iteration st
 import contextlib
 from typing import TYPE_CHECKING, Final, Self
 
+from raftalloc.client.throttle.reports import await_reports, block_for_reports
 from raftalloc.integrations.llm.stream_usage import UsageFilter, as_error_event
 
 if TYPE_CHECKING:
@@ -46,11 +47,13 @@ class MeteredBody:
     def close(self) -> None:
         self._exchange.end()
         self._response.close()
+        block_for_reports(self._exchange.take_reports())
 
     def _read(self) -> bytes:
         with self._exchange.waiting():
             chunk = next(self._chunks, b"")
         self._exchange.on_chunk(chunk)
+        block_for_reports(self._exchange.take_reports())
         return chunk
 
 
@@ -83,11 +86,13 @@ class AsyncMeteredBody:
         with contextlib.suppress(RuntimeError):  # another task is still reading
             await self._chunks.aclose()
         await self._response.aclose()
+        await await_reports(self._exchange.take_reports())
 
     async def _read(self) -> bytes:
         with self._exchange.waiting():
             chunk = await anext(self._chunks, b"")
         self._exchange.on_chunk(chunk)
+        await await_reports(self._exchange.take_reports())
         return chunk
 
 

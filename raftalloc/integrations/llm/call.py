@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
-from raftalloc.client.throttle.permit import biller_of, commit_rest
+from raftalloc.client.throttle.permit import biller_of, commit_rest, start_report
 from raftalloc.client.throttle.pricing.billable import NANOS_PER_DOLLAR, Counts, Details, Endpoint
 from raftalloc.client.throttle.pricing.calls import price_call
 from raftalloc.client.throttle.usage import BilledElsewhere, UsageRange
@@ -18,6 +18,7 @@ from raftalloc.integrations.llm.counting import Charge, Counting
 from raftalloc.integrations.llm.dialects import tier_in_headers, usage_in_headers
 from raftalloc.integrations.llm.estimate import DEFAULT_OUTPUT_TOKENS, Tokens
 from raftalloc.integrations.llm.fallbacks import cover, find_answering, has_price
+from raftalloc.integrations.llm.framing import stream_framing
 from raftalloc.integrations.llm.outcomes import Feedback, classify, parse_remaining
 from raftalloc.integrations.llm.prompt_cache import LONG_TTL_S
 from raftalloc.integrations.llm.reader import ResponseReader
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from raftalloc import Permit
     from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.client.throttle.other_model import OtherModel
+    from raftalloc.client.throttle.reports import Report
     from raftalloc.integrations.llm.forecast import Caller, Forecast, Unknowns
     from raftalloc.integrations.llm.hosted_tools import HostedTools
     from raftalloc.integrations.llm.prompt_cache import Prediction
@@ -175,6 +177,8 @@ class Quote(NamedTuple):
 class Exchange(ABC):
     """Observes one response. Wrap each wait for it in `waiting`, and call `end` on closing it.
 
+    Wait for `take_reports` before passing on a chunk, so that the bill outlives a process that ends at once.
+
     Attributes:
         feedback: The result that was reported to the limiter, if any.
     """
@@ -188,6 +192,7 @@ class Exchange(ABC):
         self._has_ended = False
         self._is_waiting = False
         self._idle_sweeps = 0
+        self._reports: tuple[Report, ...] = ()
 
     @property
     def biller(self) -> str:
@@ -201,7 +206,19 @@ class Exchange(ABC):
             return False
         self._has_ended = True
         self._waive(self._permit)
+        self._start_report()
+        if stream_framing(headers.get("content-type", "")):  # A stream never waits at its start.
+            self._reports = ()
         return True
+
+    def take_reports(self) -> tuple[Report, ...]:
+        """Return the reports that the response has yet to wait for. There are none before its end."""
+        reports, self._reports = self._reports, ()
+        return reports
+
+    def _start_report(self) -> None:
+        if self._permit and (report := start_report(self._permit)):
+            self._reports += (report,)
 
     def _waive(self, permit: Permit) -> None:
         permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
@@ -242,6 +259,9 @@ class Exchange(ABC):
         if not self._has_ended:
             self._has_ended = True
             self._report(error)
+            self._start_report()
+            if not isinstance(error, Exception | None):  # A cancellation must not be held up.
+                self._reports = ()
 
     @abstractmethod
     def _report(self, error: BaseException | None) -> None: ...
@@ -304,6 +324,7 @@ class Call(Exchange):
             self._idle_sweeps += 1
             if self._idle_sweeps > IDLE_SWEEPS_MAX:
                 self._report(None)
+                self._start_report()
 
     def _progress(self) -> TokenUsage:
         """Estimate the usage as of a crash, which comes some time after the last report."""
@@ -329,6 +350,7 @@ class Call(Exchange):
             if self._is_committed:  # `_cost` commits again if the call still runs.
                 commit_rest(self._permit, TokenUsage(), TokenUsage())
             self._permit.amend(**self._cost(reader))
+            self._start_report()
 
     def on_retrieved(self, reader: ResponseReader) -> None:
         """Bill the final usage of a background call, and let later estimates learn from it."""
@@ -409,7 +431,8 @@ class Call(Exchange):
             commit_rest(self._permit, self.quote.price_cautious(), usage)
             self._is_committed = True
         if self._fallback:
-            self._fallback.charge(usage)
+            if report := self._fallback.charge(usage):
+                self._reports += (report,)
             usage = BilledElsewhere(estimated=usage.estimated)
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
 
@@ -496,6 +519,7 @@ class Retrieval(Exchange):
             self._call.on_retrieved(reader)
         elif reader.has_stopped:
             self._call.on_stopped()
+        self._reports = self._call.take_reports()
 
 
 class Sweeper:

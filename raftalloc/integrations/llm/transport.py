@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, overlo
 from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter, TokenUsage
 from raftalloc.client.throttle.limiter import caller_key, principal_key
 from raftalloc.client.throttle.permit import bind_to_loop
+from raftalloc.client.throttle.reports import await_reports, block_for_reports
 from raftalloc.core.model.accounting.model_names import to_ascii
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.llm import stream_usage
@@ -409,6 +410,7 @@ class _Transport(_MeteredTransport):
         with self._sending(request, caller, exchange) as offer:
             response = self.client.send(request, **_SEND_ONLY)
         if offer.is_taken or exchange.leave_to_proxy(response.headers):
+            block_for_reports(exchange.take_reports())
             return response
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(MeteredBody, self.http.SyncByteStream)(response, exchange)
@@ -487,6 +489,7 @@ class _AsyncTransport(_MeteredTransport):
         with self._sending(request, caller, exchange) as offer:
             response = await self.client.send(request, **_SEND_ONLY)
         if offer.is_taken or exchange.leave_to_proxy(response.headers):
+            await await_reports(exchange.take_reports())
             return response
         exchange.on_headers(response.status_code, response.headers)
         body = _derive(AsyncMeteredBody, self.http.AsyncByteStream)(response, exchange)

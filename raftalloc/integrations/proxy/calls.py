@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.integrations.proxy.errors import overloaded
+from raftalloc.integrations.proxy.errors import ProxyError, overloaded
 
 if TYPE_CHECKING:
     from raftalloc.errors import RaftallocError
@@ -22,6 +22,8 @@ class OpenCall:
         scope: The block in which the call runs.
         is_admitted: Whether the call has left the queue.
         has_responded: Whether the response has started.
+        outlives_caller: Whether its answer is read to the end even if the caller has gone.
+        is_abandoned: Whether the caller has gone.
         interruption: The reason for which the proxy ended the call early.
         sent_at: The event loop's time when the call was sent upstream, or 0.
         answered_at: The time when the upstream's response started, or 0.
@@ -33,6 +35,8 @@ class OpenCall:
     upstream: str = ""
     is_admitted: bool = False
     has_responded: bool = False
+    outlives_caller: bool = False
+    is_abandoned: bool = False
     interruption: RaftallocError | None = None
     sent_at: float = 0
     answered_at: float = 0
@@ -43,6 +47,15 @@ class OpenCall:
         if self.interruption is None:
             self.interruption = reason
             self.scope.reschedule(asyncio.get_running_loop().time())
+
+    def on_caller_gone(self) -> None:
+        self.is_abandoned = True
+        if not self.outlives_caller:
+            self.interrupt(caller_gone())
+
+
+def caller_gone() -> ProxyError:
+    return ProxyError(CALLER_GONE, "", "the caller stopped reading")
 
 
 class Capacity:

@@ -51,6 +51,8 @@ SDK_TIMEOUT_SHARE: Final = 0.8
 """A wait ends within this share of the SDK's own timeout, so that the caller learns its cause."""
 # OpenAI's and Anthropic's SDKs send the first two, and google-genai the third.
 _TIMEOUT_HEADERS: Final = ("x-stainless-read-timeout", "x-stainless-timeout", "x-server-timeout")
+# Gemini and Bedrock choose a stream by its path.
+_STREAM_PATHS: Final = (":streamGenerateContent", "/converse-stream", "-with-response-stream")
 _BOTOCORE_TIMEOUT_SECONDS: Final = 60.0
 """The default read timeout of boto3, which sends no such header."""
 
@@ -221,6 +223,7 @@ class Gateway:
     ) -> Relay:
         relay = Relay(request.route, await self._admit(request, plan), usage)
         request.call.is_admitted = True
+        request.call.outlives_caller = _is_billed_in_full(request.route, plan)
         now = asyncio.get_running_loop().time
         request.call.sent_at = now()
         request.call.answered_at = 0
@@ -278,6 +281,16 @@ class _Request:
     account: Account
     headers: Headers
     token: str
+
+
+def _is_billed_in_full(route: Route, plan: Plan | None) -> bool:
+    """Check whether the provider finishes and charges for a call even if its connection closes.
+
+    A closed stream stops, and so does a call to a self-hosted server, which is known by having no key.
+    """
+    if plan is None or not route.upstream.key:
+        return False
+    return not (plan.is_stream or route.path.endswith(_STREAM_PATHS))
 
 
 def _check_request(request: web.BaseRequest, token: str) -> None:

@@ -7,8 +7,10 @@ import aiohttp
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from raftalloc.client.throttle.reports import await_reports
 from raftalloc.integrations.llm.body import READ_AHEAD_BYTES
 from raftalloc.integrations.llm.call import BILLED_BY, Exchange, NetworkErrors
+from raftalloc.integrations.llm.framing import stream_framing
 from raftalloc.integrations.llm.outcomes import rejects_key
 from raftalloc.integrations.llm.providers import find_provider
 from raftalloc.integrations.llm.refusals import NO_RETRY
@@ -130,9 +132,16 @@ class Relay:
         if self.stream is not None and not self.is_accepted:
             self._ahead = as_error_event(status, self._ahead)
             self._has_ended = True
-        stream = await self._open_stream(request, call)
-        while self._ahead or not self._has_ended:
-            await self._pass_on(stream)
+        if stream_framing(self._response.headers.get("content-type", "")):
+            call.outlives_caller = False
+        try:
+            stream = await self._open_stream(request, call)
+            while self._ahead or not self._has_ended:
+                await self._pass_on(stream)
+        except ConnectionError, TimeoutError:
+            while call.outlives_caller and not self._has_ended:  # The usage is at the end.
+                await self._read()
+            raise
         return stream
 
     def _headers(self, request: web.BaseRequest) -> Headers:
@@ -204,6 +213,7 @@ class Relay:
             self._exchange.on_chunk(chunk)
         if is_last:
             self._exchange.on_chunk(b"")
+        await await_reports(self._exchange.take_reports())
         if self._usage:
             chunk = self._usage.feed(chunk, is_last=is_last)
         return self._secret.feed(chunk, is_last=is_last)

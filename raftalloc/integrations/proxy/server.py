@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall
+from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall, caller_gone
 from raftalloc.integrations.proxy.errors import ProxyError
 from raftalloc.integrations.proxy.monitoring import CallMonitor
 from raftalloc.runtime.listener import PARSER_LOG
@@ -41,7 +41,6 @@ class ProxyServer(web.Server):
     def __init__(self, gateway: Gateway, connections_max: int) -> None:
         super().__init__(
             self._handle,
-            handler_cancellation=True,
             access_log=None,
             logger=PARSER_LOG,
             auto_decompress=False,
@@ -51,7 +50,7 @@ class ProxyServer(web.Server):
         self._connections_max = connections_max
         self._listener: asyncio.Server | None = None
         self._idle: dict[web.RequestHandler, None] = {}
-        self._calls: set[OpenCall] = set()
+        self._calls: dict[web.RequestHandler, OpenCall] = {}
         self._drained = asyncio.Event()
         self._monitor = CallMonitor()
         self._quiet_until: dict[tuple[str, str], float] = {}
@@ -91,7 +90,7 @@ class ProxyServer(web.Server):
         return "" if self._listener else "the proxy is not accepting calls"
 
     def sample(self) -> ProxySample:
-        calls = Counter((each.upstream, each.is_admitted) for each in self._calls)
+        calls = Counter((each.upstream, each.is_admitted) for each in self._calls.values())
         monitor = self._monitor
         return ProxySample(monitor.responses, calls, self._gateway.buffered.used, monitor.latency)
 
@@ -109,9 +108,11 @@ class ProxyServer(web.Server):
     ) -> None:
         super().connection_lost(handler, exc)
         self._idle.pop(handler, None)
+        if call := self._calls.get(handler):
+            call.on_caller_gone()
 
     def _interrupt(self, *, admitted: bool) -> None:
-        for call in self._calls:
+        for call in self._calls.values():
             if admitted or not call.is_admitted:
                 call.interrupt(_stopping())
 
@@ -122,13 +123,15 @@ class ProxyServer(web.Server):
 
     async def _serve(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         self._idle.pop(request.protocol, None)
-        self._calls.add(call)
+        self._calls[request.protocol] = call
         try:
             if self._listener is None:
                 raise _stopping()
+            if request.transport is None:
+                raise caller_gone()
             async with call.scope:
                 response = await self._gateway.forward(request, call)
-            call.status = response.status
+            call.status = CALLER_GONE if call.is_abandoned else response.status
         except Exception as error:  # noqa: BLE001 - `_explain` logs the unexpected ones
             reason = call.interruption or _explain(error)
             status, headers, body = self._gateway.describe_error(reason, request.raw_path)
@@ -142,7 +145,7 @@ class ProxyServer(web.Server):
             ):  # A clean end would pass for a whole response.
                 request.transport.abort()
         finally:
-            self._calls.remove(call)
+            del self._calls[request.protocol]
             if request.transport is not None:
                 self._idle[request.protocol] = None
             if self._listener is None and not self._calls:
@@ -166,7 +169,7 @@ def _explain(error: Exception) -> RaftallocError:
     if isinstance(error, RaftallocError):
         return error
     if isinstance(error, ConnectionError | TimeoutError):
-        return ProxyError(CALLER_GONE, "", "the caller stopped reading")
+        return caller_gone()
     # The message and the local variables could hold a key or a prompt.
     frames = "".join(traceback.format_tb(error.__traceback__))
     _log.error("a call failed with %s\n%s", type(error).__name__, frames)
