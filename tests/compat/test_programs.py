@@ -36,6 +36,7 @@ SUBJECTS = (
     "web",
     "placement",
     "llm",
+    "workers",
     "budgets",
     "prices",
     "setup_files",

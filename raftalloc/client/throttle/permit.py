@@ -85,7 +85,8 @@ class Permit:
         """Report the call's actual cost and outcome. Only the first report counts.
 
         Unused tokens are refunded, and use above the estimate delays later calls. This method does
-        no I/O and may be called from any thread.
+        no I/O and may be called from any thread. The report follows in the background, so a process
+        that is killed just afterwards is billed the estimate.
 
         Args:
             tokens: Actual total tokens. Defaults to the estimate.

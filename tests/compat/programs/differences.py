@@ -35,6 +35,7 @@ WANTED = {
         [0, "ran\n", False],
         "run names the closest budget",
     ),
+    "workers.terminated_pool_is_billed": ("estimated", "a response waits for its report"),
     "prices.billed_currency_is_fixed": (["EUR", 2], "only a correction relabels a closed bill"),
     "prices.removed_price_keeps_its_bill": (0, "a price ends from now"),
     "prices.late_price_leaves_the_past": (2, "only a cluster's first prices cover its past"),
