@@ -127,28 +127,23 @@ class Driver:
             self.wake()
             await asyncio.sleep(0.005)
 
-    def report(self, sequence: int, bill: Bill, estimate: Bill = 0) -> Report | None:
-        """Start the report that a settled call's response should wait for, if any. This does no I/O.
+    def report(self, bill: Bill, estimate: Bill) -> Report | None:
+        """Request the report that a call's response should wait for, if any. For the bills, see `size_of`.
 
-        `sequence` is the state's `next_sequence` as of the settlement. For the bills, see `size_of`.
+        Call this while still holding the lock of the settlement, and `wake` afterwards.
         """
-        pricing = self.pricing()
-        if pricing is None or self._is_closed:
+        state = self.state
+        pricing = state.meter.pricing
+        if pricing is None or self._is_closed or self.loop.is_closed():
             return None
         size = size_of(bill, estimate, pricing)
-        with self.lock:
-            state = self.state
-            state.meter.reports_each_call = size >= 1
-            if state.token_requests_ended >= sequence:
-                return None
-            if size < 1 and self._reports.share(sequence, size):
-                return None
-            if state.is_in_outage or self.service.is_outage(REPORT_WAIT_S):
-                return None
-            state.report_now(sequence)
-            report = Report(self._reports.expect(sequence), self.loop)
-        self.wake()
-        return None if self.loop.is_closed() else report
+        state.meter.reports_each_call = size >= 1
+        if size < 1 and self._reports.share(state.next_sequence, size):
+            return None
+        if state.is_in_outage or self.service.is_outage(REPORT_WAIT_S):
+            return None
+        state.report_now()
+        return Report(self._reports.expect(state.next_sequence), self.loop)
 
     def pricing(self) -> throttle_pb2.CallPricing | None:
         return self.state.meter.pricing

@@ -136,7 +136,9 @@ class Meter:
             reading.MergeFrom(MeterReading(least=bills.to_proto(self.need)))
         if self.start:
             start = bills.scale(queued - queue.slack, 1) or self.start
-            unused = 1 if self.reports_each_call else start  # An empty bill would mean the whole hold.
+            unused = (
+                1 if self.reports_each_call else start
+            )  # An empty bill would mean the whole hold.
             start = start if queued else unused
             accrued = running - self.slack + bills.scale(unused, stock & LANE)
             reading.MergeFrom(

@@ -35,5 +35,4 @@ class OtherModel:
             state.amend(ZERO, earlier, bill, usage.estimated)
             state.flush(clock())  # The permit's hold is about to end.
             self._estimate = bill if usage.estimated else None
-            sequence = state.next_sequence
-        return self._driver.report(sequence, bill, earlier)
+            return self._driver.report(bill, earlier)

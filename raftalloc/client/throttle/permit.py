@@ -40,9 +40,10 @@ class Permit:
         "_committed",
         "_driver",
         "_estimate",
+        "_report",
+        "_reports_first",
         "_slack",
         "_source",
-        "_unreported",
     )
 
     def __init__(
@@ -62,8 +63,8 @@ class Permit:
         self._estimate = estimate
         self._slack = slack
         self._committed: Bill = 0
-        # The latest settlement's token request and bill, and the estimate that the cluster has until then.
-        self._unreported: tuple[int, Bill, Bill] | None = None
+        self._reports_first = False
+        self._report: Report | None = None
 
     @property
     def settled(self) -> bool:
@@ -140,7 +141,8 @@ class Permit:
             actual, bill, is_estimated = self._measure(tokens, input_tokens, output_tokens, usage)
             if self._bill is not None:
                 state.amend(excess(actual, self._estimate), self._bill, bill, is_estimated)
-                self._unreported = state.next_sequence, bill, self._bill
+                if self._reports_first:
+                    self._report = self._driver.report(bill + self._committed, self._bill)
                 self._estimate = maximum(actual, self._estimate)
                 self._bill = bill if is_estimated else None
 
@@ -242,12 +244,13 @@ class Permit:
             if is_unmetered:
                 driver.state.meter.unmetered_calls += 1
             billed = self._bill or 0, bill, is_estimated
-            self._unreported = driver.state.next_sequence, bill, billed[0] - self._slack
             self._estimate, self._bill = actual, bill if is_estimated else None
             is_due = driver.state.settle(
                 source, estimate, actual, clock(), outcome, delay, reason, scope, billed
             )
-        if is_due:
+            if self._reports_first:
+                self._report = driver.report(bill + self._committed, billed[0] - self._slack)
+        if is_due or self._report:
             driver.wake()
 
     def __enter__(self) -> Self:
@@ -294,13 +297,15 @@ def biller_of(permit: Permit) -> str:
     return f"{pricing.cluster}/{quote(state.caller.name)}" if pricing and pricing.cluster else ""
 
 
-def start_report(permit: Permit) -> Report | None:
-    """Report the latest settlement at once, unless it may share a later report. This does no I/O."""
-    unreported, permit._unreported = permit._unreported, None
-    if unreported is None:
-        return None
-    sequence, bill, estimate = unreported
-    return permit._driver.report(sequence, bill + permit._committed, estimate)
+def report_first(permit: Permit) -> None:
+    """Have `settle` and `amend` report at once, unless the call may share a later report."""
+    permit._reports_first = True
+
+
+def take_report(permit: Permit) -> Report | None:
+    """Return the report that the latest settlement has started, once."""
+    report, permit._report = permit._report, None
+    return report
 
 
 def commit_rest(permit: Permit, hold: TokenUsage, billed: TokenUsage) -> None:

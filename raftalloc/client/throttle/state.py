@@ -295,9 +295,9 @@ class LimiterState:
         self._report_at = now
         return self._sequence + 1
 
-    def report_now(self, sequence: int) -> None:
-        """Send a token request without pacing, unless it has been sent, because a response waits for it."""
-        self._is_awaited |= sequence > self._sequence
+    def report_now(self) -> None:
+        """Send the next token request without pacing, because a response waits for it."""
+        self._is_awaited = True
 
     def ask_pricing(self, now: float) -> None:
         """Make sure that a token request is on its way, whose response gives `Meter.pricing`."""
@@ -731,7 +731,9 @@ class LimiterState:
     def _size_request(self, now: float) -> tuple[Cost, Cost]:
         """Give back surplus stock, and return the smallest and the largest useful grant."""
         head = self._queue.head
-        if self._is_awaited and head is None:  # A sample that ended now would miss a loop's next call.
+        if (
+            self._is_awaited and head is None
+        ):  # A sample that ended now would miss a loop's next call.
             self._hold.expire(now)
             return ZERO, ZERO
         ahead = self._demand.predict(

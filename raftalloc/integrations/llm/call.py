@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
-from raftalloc.client.throttle.permit import biller_of, commit_rest, start_report
+from raftalloc.client.throttle.permit import biller_of, commit_rest, report_first, take_report
 from raftalloc.client.throttle.pricing.billable import NANOS_PER_DOLLAR, Counts, Details, Endpoint
 from raftalloc.client.throttle.pricing.calls import price_call
 from raftalloc.client.throttle.usage import BilledElsewhere, UsageRange
@@ -192,7 +192,9 @@ class Exchange(ABC):
         self._has_ended = False
         self._is_waiting = False
         self._idle_sweeps = 0
-        self._reports: tuple[Report, ...] = ()
+        self._fallback_report: Report | None = None
+        if permit:
+            report_first(permit)
 
     @property
     def biller(self) -> str:
@@ -206,19 +208,17 @@ class Exchange(ABC):
             return False
         self._has_ended = True
         self._waive(self._permit)
-        self._start_report()
         if stream_framing(headers.get("content-type", "")):  # A stream never waits at its start.
-            self._reports = ()
+            self.take_reports()
         return True
 
-    def take_reports(self) -> tuple[Report, ...]:
+    def take_reports(self) -> list[Report]:
         """Return the reports that the response has yet to wait for. There are none before its end."""
-        reports, self._reports = self._reports, ()
-        return reports
-
-    def _start_report(self) -> None:
-        if self._permit and (report := start_report(self._permit)):
-            self._reports += (report,)
+        if not (self._has_ended and self._permit):
+            return []
+        reports = (take_report(self._permit), self._fallback_report)
+        self._fallback_report = None
+        return [each for each in reports if each]
 
     def _waive(self, permit: Permit) -> None:
         permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
@@ -259,9 +259,8 @@ class Exchange(ABC):
         if not self._has_ended:
             self._has_ended = True
             self._report(error)
-            self._start_report()
             if not isinstance(error, Exception | None):  # A cancellation must not be held up.
-                self._reports = ()
+                self.take_reports()
 
     @abstractmethod
     def _report(self, error: BaseException | None) -> None: ...
@@ -324,7 +323,6 @@ class Call(Exchange):
             self._idle_sweeps += 1
             if self._idle_sweeps > IDLE_SWEEPS_MAX:
                 self._report(None)
-                self._start_report()
 
     def _progress(self) -> TokenUsage:
         """Estimate the usage as of a crash, which comes some time after the last report."""
@@ -350,7 +348,6 @@ class Call(Exchange):
             if self._is_committed:  # `_cost` commits again if the call still runs.
                 commit_rest(self._permit, TokenUsage(), TokenUsage())
             self._permit.amend(**self._cost(reader))
-            self._start_report()
 
     def on_retrieved(self, reader: ResponseReader) -> None:
         """Bill the final usage of a background call, and let later estimates learn from it."""
@@ -431,8 +428,7 @@ class Call(Exchange):
             commit_rest(self._permit, self.quote.price_cautious(), usage)
             self._is_committed = True
         if self._fallback:
-            if report := self._fallback.charge(usage):
-                self._reports += (report,)
+            self._fallback_report = self._fallback.charge(usage)
             usage = BilledElsewhere(estimated=usage.estimated)
         return {**counting.on_settlement(counted)._asdict(), "usage": usage}
 
@@ -519,7 +515,9 @@ class Retrieval(Exchange):
             self._call.on_retrieved(reader)
         elif reader.has_stopped:
             self._call.on_stopped()
-        self._reports = self._call.take_reports()
+
+    def take_reports(self) -> list[Report]:
+        return self._call.take_reports()
 
 
 class Sweeper:

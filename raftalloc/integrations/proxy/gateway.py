@@ -221,7 +221,11 @@ class Gateway:
     async def _attempt(
         self, request: _Request, plan: Plan | None, content: bytes, usage: UsageFilter | None = None
     ) -> Relay:
-        relay = Relay(request.route, await self._admit(request, plan), usage)
+        exchange = await self._admit(request, plan)
+        if interruption := request.call.interruption:  # It came together with the permit.
+            exchange.end(interruption)
+            raise interruption
+        relay = Relay(request.route, exchange, usage)
         request.call.is_admitted = True
         request.call.outlives_caller = _is_billed_in_full(request.route, plan)
         now = asyncio.get_running_loop().time

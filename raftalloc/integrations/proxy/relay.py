@@ -8,6 +8,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftalloc.client.throttle.reports import await_reports
+from raftalloc.errors import RaftallocError
 from raftalloc.integrations.llm.body import READ_AHEAD_BYTES
 from raftalloc.integrations.llm.call import BILLED_BY, Exchange, NetworkErrors
 from raftalloc.integrations.llm.framing import stream_framing
@@ -30,7 +31,7 @@ SILENCE_SECONDS: Final = 900.0
 """Longer than the SDKs' default timeout."""
 STALL_SECONDS: Final = 60.0
 NETWORK_ERRORS: Final = NetworkErrors(
-    not_sent=(aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError),
+    not_sent=(aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, RaftallocError),
     failures=(aiohttp.ClientError, HttpProcessingError),
     disconnects=(aiohttp.ServerDisconnectedError, aiohttp.ClientOSError),
 )

@@ -23,7 +23,8 @@ def run_loop(duration, *, waits):
         cluster.run(duration)
         client.settle(call, tokens=80)
         if waits:
-            client.state.report_now(sequence := client.state.next_sequence)
+            sequence = client.state.next_sequence
+            client.state.report_now()
             client.wake()
             while client.state.token_requests_ended < sequence:
                 cluster.step()
@@ -34,7 +35,6 @@ def run_loop(duration, *, waits):
 def test_waiting_for_a_report_adds_one_write_to_a_call(duration):
     seconds, requests = run_loop(duration, waits=False)
     seconds_with_waits, requests_with_waits = run_loop(duration, waits=True)
-    print(duration, seconds, requests, seconds_with_waits, requests_with_waits)
     assert requests_with_waits <= requests + CALLS
     assert seconds_with_waits <= seconds + 1.1 * CALLS * WRITE_S
 

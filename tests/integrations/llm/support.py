@@ -91,7 +91,7 @@ def eventually(read, expected=True):
 def recording(kind):
     limiter = mock.Mock(spec=kind)
     acquire = mock.AsyncMock if kind is RateLimiter else mock.Mock
-    limiter.acquire = acquire(return_value=mock.MagicMock(_unreported=None))
+    limiter.acquire = acquire(return_value=mock.MagicMock(_report=None))
     limiter._driver_for.return_value.known_lists = KnownLists()
     limiter.pricing = acquire(return_value=lambda: None)
     return limiter

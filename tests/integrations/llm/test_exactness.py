@@ -37,7 +37,7 @@ class Attempt:
     def __init__(self, clock, source="openai", path="/v1/responses", meter=None, **body):
         loader.block()
         self.clock = clock
-        self.permit = mock.Mock(_unreported=None)
+        self.permit = mock.Mock(_report=None)
         errors = transport._network_errors(httpx)
         meter = meter or Meter(errors)
         plan = meter.plan_body(path, {"model": "gpt-5.4", "input": "Hi", **body})

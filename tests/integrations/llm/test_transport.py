@@ -222,7 +222,7 @@ def test_an_abandoned_stream_is_settled_and_stays_readable(
 def test_a_slow_provider_is_not_mistaken_for_an_abandoned_stream():
     meter = Meter(call.NetworkErrors())
     quote = meter.quote(meter.plan("POST", "/v1/messages", b"{}"), lambda: None)
-    attempt = call.Call(mock.Mock(_unreported=None), quote, call.NetworkErrors(), mock.Mock())
+    attempt = call.Call(mock.Mock(_report=None), quote, call.NetworkErrors(), mock.Mock())
     attempt.on_headers(200, {})
     with attempt.waiting():
         for _ in range(100):

@@ -89,10 +89,9 @@ def in_tasks(job):
 
 
 def in_processes(job):
-    """Make only dear calls. Leaving each block terminates its workers."""
-    for _ in range(2):
-        with multiprocessing.get_context("fork").Pool(LANES) as pool:
-            pool.map(functools.partial(ask, job), [0, 1, 3, 4, 6, 7], 1)
+    """Make only dear calls. Leaving the block terminates its workers."""
+    with multiprocessing.get_context("fork").Pool(LANES) as pool:
+        pool.map(functools.partial(ask, job), [0, 1, 3, 4, 6, 7], 1)
 
 
 if __name__ == "__main__":

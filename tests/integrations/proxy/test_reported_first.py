@@ -46,7 +46,7 @@ class Network:
 
 
 @pytest.fixture
-def network(monkeypatch, team):  # noqa: ARG001 - the proxy must stop after the network has recovered
+def network(monkeypatch, team):
     # A pause of the machine must not pass for an outage.
     monkeypatch.setattr(reports, "REPORT_WAIT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(state, "TOKEN_REQUEST_TIMEOUT_S", WAIT_TIMEOUT_S)
@@ -279,3 +279,19 @@ def test_abandoned_stream_or_call_without_a_key_is_cancelled(team, provider, has
         team.serve()
     abandon(team, provider, lambda: provider.resume.wait() and None, **request_)
     eventually(lambda: team.gateway.calls.used, 0)
+
+
+def test_caller_that_leaves_as_it_is_admitted_is_not_sent_or_billed(team, provider, monkeypatch):
+    admit = team.gateway._admit
+
+    async def admit_and_leave(request, plan):
+        exchange = await admit(request, plan)
+        request.call.on_caller_gone()
+        return exchange
+
+    with monkeypatch.context() as patch:
+        patch.setattr(team.gateway, "_admit", admit_and_leave)
+        assert team.call().status == 499
+    assert team.call().status == 200
+    assert len(provider.paths) == 1
+    team.expect_cost(provider.bill())

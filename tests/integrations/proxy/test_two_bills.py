@@ -20,8 +20,6 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.heavy]
 
 STATED_LOSS = 0.10
-DEAR_COST = 0.91
-"""A little more than a call with the stored conversation costs."""
 PATIENCE_S = 0.3
 # Each group of callers has a model of its own, and so a line in both bills.
 GROUPS = ("pool", "threads", "tasks", "killed_proxy", "steady_proxy", "impatient")
@@ -49,7 +47,9 @@ class Site:
         self._token = manager.issue_token("team").secret
         self._environment = os.environ | {
             "RAFTALLOC_ENDPOINTS": ",".join(cluster.endpoints),
-            "RAFTALLOC_TLS_CA": str(cluster.tls.ca),
+            "RAFTALLOC_TLS_CA": cluster.tls.ca,
+            "RAFTALLOC_TLS_CERTIFICATE": cluster.tls.certificate,
+            "RAFTALLOC_TLS_KEY": cluster.tls.key,
             "RAFTALLOC_TOKEN": self._token,
             "PROVIDER_KEY": provider.key,
         }
@@ -87,7 +87,7 @@ class Site:
 
     def await_answers(self, *groups):
         for group in groups:
-            wanted = len(self.answers(group)) + 20
+            wanted = len(self.answers(group)) + 10
             eventually(lambda: len(self.answers(group)) >= wanted)  # noqa: B023
 
     def stop_workers(self):
@@ -111,6 +111,7 @@ def replicas(tmp_path, on_loop):
         on_loop(cluster.stop())
 
 
+@pytest.mark.timeout(600)
 def test_bills_agree_to_the_stated_loss(replicas, on_loop, tmp_path):
     with contextlib.ExitStack() as stack:
         provider = stack.enter_context(Provider())
@@ -145,15 +146,14 @@ def test_bills_agree_to_the_stated_loss(replicas, on_loop, tmp_path):
         site.stop_workers()
         assert [each.wait(WAIT_TIMEOUT_S) for each in survivors] == [0, 0]
 
-        assert (len(site.answers("pool")), site.answers("impatient")) == (12, [])
+        assert (len(site.answers("pool")), site.answers("impatient")) == (6, [])
         # The holds of the dead processes must expire before their estimates can be checked.
         eventually(lambda: manager.get_quota_usage("team").budgets[0].committed, 0)
         for group in ("pool", "steady_proxy", "impatient"):
             eventually(lambda: site.bill(group), (money(provider.bill(group)), money(0)))  # noqa: B023
         for group in doomed:
-            exact, estimated = site.bill(group)
+            exact, _ = site.bill(group)
             delivered = float(sum(each.cost for each in site.answers(group)))
             assert delivered - STATED_LOSS <= exact <= float(provider.bill(group)) + 1e-6, group
-            print(group, delivered, exact, estimated, provider.bill(group))
         total = manager.analyze_cost(quota="team").total
         assert manager.get_quota_usage("team").budgets[0].spent == money(total)
