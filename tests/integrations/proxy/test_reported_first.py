@@ -1,4 +1,4 @@
-"""A response reaches its caller only after the cluster has its bill, unless the call is cheap or the cluster is down."""
+"""A response waits until the cluster has its bill, unless the call is cheap or the cluster is down."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ class Network:
         async def draw(service, request, **options):
             self.requests.append(request)
             await asyncio.sleep(0.03)
-            while self.is_hung:
+            while self.is_hung:  # noqa: ASYNC110 - other threads set it
                 await asyncio.sleep(0.01)
             if self.is_cut:
                 raise Unavailable("no replica answers")
