@@ -56,3 +56,4 @@ def _drop_request_caches(state: State) -> None:
     state.caches.card_sizes.clear()
     state.caches.shares.dominant.clear()
     state.meters.tariffs.clear()
+    state.budgets.prices.calls.forget_models()

@@ -156,6 +156,10 @@ class CallPrices:
             self._models[provider, model] = self._resolve(provider, model)
         return self._models[provider, model]
 
+    def forget_models(self) -> None:
+        """Empty the cache, whose names come from requests."""
+        self._models.clear()
+
     def _resolve(self, provider: str, model: str) -> ModelPrices:
         prices = self._providers[provider]
         listed = prices.find_listed(model) if model else ""
