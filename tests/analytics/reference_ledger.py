@@ -57,7 +57,7 @@ from raftalloc.core.model.events import (
     RulesSwitched,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.rules import RULES_4, RULES_13
+from raftalloc.core.model.rules import RULES_4, RULES_13, RULES_14
 from raftalloc.core.state.root import State
 
 OVERDRAWN = "overdrawn"
@@ -109,6 +109,11 @@ class _Holder:
     ends_ms: int = 0
     own_type: str = ""
     has_owner: bool = True
+    draws_only_with_owner: bool = False
+
+    @property
+    def drawn_from(self) -> int:
+        return 0 if self.draws_only_with_owner and not self.has_owner else self.reservation_id
 
 
 class Ledger:
@@ -143,7 +148,7 @@ class Ledger:
         self._granted: dict[int, dict[str, tuple[str, int]]] = {}
         self._originals: dict[int, int] = {}
         self.is_provider: dict[str, bool] = {}
-        self.migration_charged_once = self.is_overlap_free = False
+        self.migration_charged_once = self.is_overlap_free = self.is_drawn_once = False
 
     # Initial state
 
@@ -188,6 +193,7 @@ class Ledger:
             allocation.reservation_id,
             allocation.ends_ms,
             allocation.agent_type,
+            draws_only_with_owner=self.is_drawn_once,
         )
 
     def add_reservation(self, reservation: ReservationMade) -> None:
@@ -271,6 +277,7 @@ class Ledger:
         if type(event) is RulesSwitched:
             self.migration_charged_once = event.version >= RULES_4
             self.is_overlap_free = event.version >= RULES_13
+            self.is_drawn_once = event.version >= RULES_14
         if isinstance(event, Ended | RulesSwitched):
             for replacement_id in self._originals:
                 self._charge(replacement_id)
@@ -296,8 +303,9 @@ class Ledger:
             for kind, part in self._granted[allocation_id].items()
             if not (original.get(kind) == part and self.is_provider[part[0]])
         }
-        self._set_parts(allocation_id, parts)
+        self._set_parts(allocation_id, {})
         self._holders[allocation_id].has_owner = not (original and self.is_overlap_free)
+        self._set_parts(allocation_id, parts)
 
     def _apply_event(self, event: Event) -> None:
         match event:
@@ -366,10 +374,10 @@ class Ledger:
         holder = self._holders[allocation_id]
         self._post_holder(holder)
         self._adjust_used(holder.parts, -1)
-        self._draw(holder.reservation_id, holder.parts, -1)
+        self._draw(holder.drawn_from, holder.parts, -1)
         holder.parts = parts
         self._adjust_used(holder.parts, +1)
-        self._draw(holder.reservation_id, holder.parts, +1)
+        self._draw(holder.drawn_from, holder.parts, +1)
 
     def _apply_quota_event(self, event: QuotaSet | QuotaDeleted) -> None:
         """Post accrued usage to the current payers before changing the quota tree."""
@@ -550,6 +558,7 @@ def open_ledger(ledger: Ledger, state: State) -> None:
     quotas = state.quotas
     ledger.migration_charged_once = state.rules_version >= RULES_4
     ledger.is_overlap_free = state.rules_version >= RULES_13
+    ledger.is_drawn_once = state.rules_version >= RULES_14
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
         ledger.payers.set_parent(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
@@ -569,6 +578,8 @@ def open_ledger(ledger: Ledger, state: State) -> None:
         if reservation.open:
             undrawn = dict(reservation.event.demand)
             for row in state.allocations.by_reservation.get(reservation_id, ()):
+                if ledger.is_drawn_once and state.allocations.get(row, "replaces"):
+                    continue
                 for kind, amount, _ in state.supplied_parts(row):
                     if state.kinds.names[kind] in undrawn:
                         undrawn[state.kinds.names[kind]] -= amount

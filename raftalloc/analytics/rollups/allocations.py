@@ -172,7 +172,7 @@ class Allocations:
         ownerless = list(times) if migrations.is_overlap_free else []
         with self._recharging({each: times[each] for each in (*shared, *ownerless)}):
             migrations.shared.update(shared)
-            migrations.ownerless.update(ownerless)
+            migrations.disown(ownerless)
 
     def complete_migrations(self, ends: BatchDecoder) -> None:
         """Charge replacements in full from the ends of their originals.

@@ -118,7 +118,7 @@ def _seed_migrations(migrations: Migrations, state: State, replacements: Array) 
         replacement_id = allocations.get(row, "id")
         migrations.originals[replacement_id] = allocations.get(row, "replaces")
         if migrations.is_overlap_free:
-            migrations.ownerless.add(replacement_id)
+            migrations.disown([replacement_id])
         shared = set(allocations.parts(row)).difference(state.supplied_parts(row))
         if shared and migrations.is_charged_once:
             kinds = (state.kinds.names[kind] for kind, _, _ in shared)

@@ -10,13 +10,13 @@ from raftalloc.analytics.rollups.frames import pack, unpack
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.rollups.seeding import seed
 from raftalloc.core import machine
-from raftalloc.core.model.commands import Migrate, Resize, SwitchRules
+from raftalloc.core.model.commands import Drain, Migrate, Resize, SwitchRules
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.analytics.ledger_checks import assert_balanced, assert_reports_match, totals_from_states
 from tests.analytics.rollups.history_checks import assert_history_adds_up
 from tests.analytics.rollups.support import NO_LIMITS, fold_log, to_blocks, totals
-from tests.core.support.commands import allocate, node, provider
+from tests.core.support.commands import allocate, node, provider, reserve
 from tests.core.support.harness import Harness
 from tests.marks import slow_after_first
 from tools.support.memory_chunks import MemoryChunks
@@ -154,3 +154,22 @@ def test_a_released_checkpoint_takes_back_the_amounts_that_it_counted():
 def test_history_of_a_migration_adds_up(scenario: str):
     log = run(scenario)
     assert_history_adds_up(log, 1, UNTIL_MS, fold_log(log))
+
+
+@pytest.mark.parametrize(
+    ("rules", "billed"), [(RULES_VERSION, 6 * 3000), (13, 6 * 3000 - 2 * 1000)]
+)
+def test_window_is_billed_in_full_while_its_draw_migrates(rules, billed):
+    cluster = Harness(node("n1", cpu=8), rules=rules, replicas=None)
+    start_ms = cluster.now_ms
+    window = cluster.submit(reserve(cpu=6, start_ms=start_ms, duration_ms=3000)).subject
+    draw = cluster.submit(allocate(cpu=2, reservation_id=window)).subject
+    cluster.submit(node("n2", cpu=8), Drain("n1", moves=True))
+    cluster.advance(1000)
+    cluster.release(draw)
+    cluster.advance(2000)
+    reader = Reader(fold_log(cluster.history, restart_every=1), UNTIL_MS)
+    period = {"from_ms": 1, "until_ms": UNTIL_MS}
+    parts = (totals(reader, name, "agent_type", **period) for name in ("allocated", "reserved"))
+    assert sum(each["a"] for each in parts) == billed
+    assert_reports_match(cluster.history, reader, [(1, UNTIL_MS)])
