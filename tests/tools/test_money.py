@@ -8,9 +8,10 @@ import pytest
 from raftalloc.core.model.accounting import call_prices
 from raftalloc.server.edits.prices.merge import PriceHistory
 from tools.money.checks import Mismatch
-from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, Job, Ledger, period_bounds
+from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, Booking, Job, Ledger, period_bounds
 from tools.money.prices import Edit, Price, PriceList
 from tools.money.routes import find_undrawn
+from tools.money.rpcs import STEPS, WITHOUT_EFFECT, find_unsent, list_writes
 from tools.money.workload import run_seed
 
 HEAVY_SEEDS = [pytest.param(seed, marks=pytest.mark.heavy) for seed in range(3, 40)]
@@ -20,24 +21,27 @@ HEAVY_SEEDS = [pytest.param(seed, marks=pytest.mark.heavy) for seed in range(3, 
 def test_money_equals_the_ledger(seed):
     counts = run_seed(seed)
     assert counts["job"]
-    assert counts["Throttle/Acquire"]
+    assert counts["growth"]
 
 
 @pytest.mark.heavy
-def test_every_route_to_the_prices_is_drawn():
+def test_every_write_rpc_and_every_route_to_the_prices_is_drawn():
     counts = Counter()
     for seed in range(40):
         counts += run_seed(seed)
-        if not find_undrawn(counts):
-            return
-    assert find_undrawn(counts) == []
+        if not (missing := find_unsent(counts) + find_undrawn(counts)):
+            break
+    assert missing == []
+
+
+def test_each_write_rpc_has_a_step_or_a_reason_why_it_cannot_affect_money():
+    assert sorted([*STEPS, *WITHOUT_EFFECT]) == list_writes()
 
 
 def test_a_new_route_to_the_prices_is_noticed():
     """Draw a new one in tools/money/edits.py, and then count it here."""
     routes = Counter(name.replace(".", " ").split()[0] for name in find_undrawn(Counter()))
     assert routes == {
-        "rpc": 3,
         "PricePatch": 12,
         "PriceImport": 6,
         "file": 6,
@@ -78,3 +82,14 @@ def test_ledger_finds_a_job_that_a_scheduled_price_takes_over_budget(period, len
     rise = Edit((Price("gpu", "", 9 * HOUR_MS, Fraction(3)),))
     ledger.set_prices(ledger.prices.edited(rise, 1))
     assert set(ledger.find_overspending({})) == {(budget, 2)}
+
+
+def test_ledger_charges_a_window_once_however_much_is_drawn():
+    ledger = Ledger(0, prices=PriceList((Price("gpu", "", 0, Fraction(1)),)))
+    budget = ledger.add_budget("a", "day", 0, Fraction(10))
+    capacity = Job("a", "", (("gpu", 4000),), 3 * HOUR_MS, 0)
+    ledger.bookings = {1: Booking(capacity, 0, is_open=True, has_node=True)}
+    ledger.jobs = {2: Job("a", "", (("gpu", 3000),), HOUR_MS, 0, reservation=1)}
+    assert list(ledger.find_overspending({})) == [(budget, 2)]
+    ledger.advance(5 * HOUR_MS)
+    assert ledger.spent(budget, 0) == 12

@@ -8,12 +8,13 @@ from time import process_time
 
 from tools.money.checks import Mismatch
 from tools.money.routes import find_undrawn
+from tools.money.rpcs import find_unsent
 from tools.money.workload import run_seed
 from tools.support.seeds import fresh_seed
 
 PROGRAM = "python -m tools.money"
 COVERING_SEEDS = 30
-"""So many seeds must use every route to the prices."""
+"""So many seeds must send every write RPC, and use every route to the prices."""
 
 
 def _print(line: object) -> None:
@@ -44,7 +45,7 @@ def main() -> int:
             _print(f"{PROGRAM} --seed {seed} --trace\n  {problem}")
     _print(", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
     _print(f"seeds {seeds[0]} to {seeds[-1]}: {failed} failed, {process_time():.0f} s of CPU")
-    undrawn = find_undrawn(counts) if len(seeds) >= COVERING_SEEDS else []
+    undrawn = find_unsent(counts) + find_undrawn(counts) if len(seeds) >= COVERING_SEEDS else []
     if undrawn:
         _print(f"never drawn: {', '.join(undrawn)}")
     return 1 if failed or undrawn else 0

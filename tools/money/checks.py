@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.api.v1 import simulation_pb2
-    from tools.money.ledger import Budget, Job, Ledger
+    from tools.money.ledger import Budget, Ledger, Plan
     from tools.money.replica import Replica
 
 NANO = Fraction(1, 10**9)
@@ -37,6 +37,14 @@ class Bills(NamedTuple):
     closed_month: tuple[int, int]
 
 
+class Reading(NamedTuple):
+    """What a budget had spent, when it next renews, and its quota's recent bill."""
+
+    spent: Fraction
+    renews_ms: int
+    billed: Fraction
+
+
 def period_name(budget: quotas_pb2.Budget) -> str:
     return quotas_pb2.Budget.Period.Name(budget.period).removeprefix("PERIOD_").lower()
 
@@ -53,6 +61,8 @@ class Checks:
         self._replica = replica
         self._ledger = ledger
         self._start_ms = ledger.now_ms
+        self._billed_from_ms = 1
+        self._readings: dict[Budget, Reading] = {}
         self.has_round_prices = has_round_prices
 
     @property
@@ -61,24 +71,64 @@ class Checks:
         return ROUNDING + (0 if self.has_round_prices else 2 * PICO * elapsed_ms)
 
     async def _read_balances(self, quota: str) -> dict[tuple[str, int], quotas_pb2.BudgetUsage]:
-        """Return a quota's budgets by period and length."""
+        """Return a quota's cost budgets by period and length."""
         request = quotas_pb2.GetQuotaUsageRequest(agent_type=quota)
         shown = (await self._replica.call("Quotas/GetQuotaUsage", request)).quota.budgets
-        return {(period_name(each.budget), each.budget.length_ms): each for each in shown}
+        costs = (each for each in shown if each.budget.kind == "cost")
+        return {(period_name(each.budget), each.budget.length_ms): each for each in costs}
+
+    async def _read_bills(self) -> dict[str, Fraction]:
+        """Return the bill of each quota with a budget, since `_billed_from_ms`."""
+        bills = {}
+        for quota in dict.fromkeys(each.quota for each in self._ledger.budgets):
+            report = await self._read_days(from_ms=self._billed_from_ms, quota=quota)
+            # The root's report also lists the replacements in migrations, which no quota pays for.
+            costs = (Fraction(each.cost) for each in report.lines if each.team)
+            bills[quota] = sum(costs, Fraction())
+        return bills
+
+    def skip_growth(self) -> None:
+        """Let bills and budgets grow apart in this step, as a correction or an adjustment makes them."""
+        self._readings.clear()
 
     async def budgets(self) -> None:
+        """Check that each budget equals the ledger, and has grown by what its quota's bill has."""
         ledger = self._ledger
-        quotas = dict.fromkeys(each.quota for each in ledger.budgets)
-        balances = {quota: await self._read_balances(quota) for quota in quotas}
+        bills = await self._read_bills()
+        balances = {quota: await self._read_balances(quota) for quota in bills}
+        readings = {}
         for budget in ledger.budgets:
             shown = balances[budget.quota][budget.period, budget.length_ms]
-            is_calendar = budget.period != ROLLING
             if shown.is_incomplete:
                 raise Mismatch(f"{budget} still lacks its earlier spending")
-            if is_calendar and shown.ends_ms != ledger.bounds(budget.period, ledger.now_ms)[1]:
-                raise Mismatch(f"{budget} renews at {shown.ends_ms}")
+            renews_ms = self._check_renewal(budget, shown.ends_ms)
+            readings[budget] = Reading(shown.spent_unit_s * NANO, renews_ms, bills[budget.quota])
+            self._compare_growth(budget, readings[budget])
             least, most = ledger.spent_range(budget, shown.ends_ms)
-            _compare(f"{budget}", shown.spent_unit_s * NANO, least, self._tolerance, most)
+            _compare(f"{budget}", readings[budget].spent, least, self._tolerance, most)
+        if ledger.now_ms > self._billed_from_ms + HOUR_MS:  # A longer bill takes longer to read.
+            self._billed_from_ms = ledger.now_ms - 1
+            bills = await self._read_bills()
+        self._readings = {
+            budget: each._replace(billed=bills[budget.quota]) for budget, each in readings.items()
+        }
+
+    def _check_renewal(self, budget: Budget, ends_ms: int) -> int:
+        """Return the end of a budget's period, or of the present step of its rolling window."""
+        now_ms = self._ledger.now_ms
+        if budget.period == ROLLING:
+            return now_ms + 1 + (ends_ms - now_ms - 1) % budget.step_ms
+        if ends_ms != self._ledger.bounds(budget.period, now_ms)[1]:
+            raise Mismatch(f"{budget} renews at {ends_ms}")
+        return ends_ms
+
+    def _compare_growth(self, budget: Budget, reading: Reading) -> None:
+        before = self._readings.get(budget)
+        if before and before.renews_ms == reading.renews_ms:
+            spent, billed = reading.spent - before.spent, reading.billed - before.billed
+            self._replica.counts["growth"] += billed > NANO
+            if abs(spent - billed) > self._tolerance:
+                raise Mismatch(f"{budget} grew by {float(spent)}, but its bill by {float(billed)}")
 
     def price_list(self, response: analytics_pb2.GetPricesResponse) -> None:
         """Check the prices of now and of the far future, which no usage may show for a while."""
@@ -94,7 +144,7 @@ class Checks:
                         f"{key} costs {found.get(key)} at {at_ms}, not {expected.get(key)}"
                     )
 
-    def admissions(self, before: Mapping[int, Job], incomplete: Budget | None) -> None:
+    def admissions(self, before: Mapping[int, Plan], incomplete: Budget | None) -> None:
         """Check the work admitted since `before`, except against a budget that lacks its earlier spending."""
         for budget, excess in self._ledger.find_overspending(before):
             if excess > self._tolerance and budget is not incomplete:
@@ -103,7 +153,8 @@ class Checks:
     def simulation(self, outcome: simulation_pb2.WhatIfOutcome, budget: Budget) -> None:
         """Check the balance with which a simulation started a budget that is now really being set."""
         adjustments = [each for each in outcome.events if each.type == "SpendingAdjusted"]
-        found = sum(int(json.loads(each.detail_json)["amount"]) for each in adjustments) * NANO
+        details = (json.loads(each.detail_json) for each in adjustments)
+        found = sum(int(each["amount"]) for each in details if each["kind"] == "cost") * NANO
         expected, _ = self._ledger.spent_range(budget, budget.set_ms + budget.step_ms)
         _compare(f"what-if of {budget}", found, expected, ROUNDING)
 

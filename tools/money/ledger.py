@@ -23,8 +23,6 @@ ROLLING_STEPS = 24
 EARLIER_STEPS_LATE = 6
 """Spending from before a rolling budget is read in parts, and can leave the window this many steps late."""
 CALENDAR_PERIODS = ("day", "week", "month")
-BOOKER = "booker"
-"""The quota of all reservations. It draws nothing from them, and runs nothing else."""
 
 Path = tuple[str, ...]
 """A quota and its ancestors, root first. It is empty for usage that no one pays for."""
@@ -57,23 +55,44 @@ def team_of(path: Path) -> str:
 
 
 class Job(NamedTuple):
-    """A live allocation. `ends_ms` is `NEVER` without a duration, and `replaces` is 0 outside a migration."""
+    """A live allocation, and the quota that pays for it.
+
+    `ends_ms` is `NEVER` without a duration, `replaces` is 0 outside a migration, and only a draw has a `reservation`.
+    """
 
     agent_type: str
     node_class: str
     resources: tuple[tuple[str, int], ...]
     ends_ms: int
     replaces: int
+    reservation: int = 0
+
+
+class Booking(NamedTuple):
+    """A reservation's window on one node. It costs nothing while it has lost that node."""
+
+    capacity: Job
+    start_ms: int
+    is_open: bool
+    has_node: bool
+
+
+class Plan(NamedTuple):
+    """What a job or a booking will be charged for, and from when."""
+
+    job: Job
+    start_ms: int = 0
 
 
 class Run(NamedTuple):
-    """A span in which a job did not change, nor the `known` prices."""
+    """A span in which a job, or the undrawn part of a booking, did not change, nor the `known` prices."""
 
     path: Path
     job: Job
     from_ms: int
     until_ms: int
     known: PriceList
+    is_undrawn: bool = False
 
 
 class Call(NamedTuple):
@@ -88,7 +107,7 @@ class Call(NamedTuple):
     nanos: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class Budget:
     """A cost budget that was set at `set_ms`, after `earlier` entries of usage, at the `known` prices.
 
@@ -103,6 +122,7 @@ class Budget:
     earlier: int
     known: PriceList = field(repr=False)
     counted_from_ms: int
+    adjustments: list[tuple[int, Fraction]] = field(default_factory=list)
 
     @property
     def step_ms(self) -> int:
@@ -118,8 +138,7 @@ class Ledger:
     prices: PriceList = field(default_factory=PriceList)
     usage: list[Run | Call] = field(default_factory=list)
     jobs: dict[int, Job] = field(default_factory=dict)
-    bookings: list[tuple[int, Job]] = field(default_factory=list)
-    """The start of each reservation, and its capacity."""
+    bookings: dict[int, Booking] = field(default_factory=dict)
     budgets: list[Budget] = field(default_factory=list)
     zone: str = "UTC"
     """The zone that budgets follow now."""
@@ -127,7 +146,7 @@ class Ledger:
     """The periods in which the zone last changed."""
     _costs: dict[tuple[object, ...], Fraction] = field(default_factory=dict)
     _open_runs: dict[int, int] = field(default_factory=dict)
-    """The position in `usage` of each job's latest run."""
+    """The position in `usage` of the latest run of each job and booking."""
 
     # Recording
 
@@ -136,32 +155,39 @@ class Ledger:
 
     def advance(self, until_ms: int) -> None:
         """Charge the live jobs and open reservations. A replacement is free while its original lasts."""
-        known = self.prices
-        for number, job in self.jobs.items():
-            path = () if job.replaces else self.path(job.agent_type)
-            run = Run(path, job, self.now_ms, min(until_ms, job.ends_ms), known)
-            if run.until_ms <= run.from_ms:
-                continue
-            position = self._open_runs.get(number)
-            last = None if position is None else self.usage[position]
-            if isinstance(last, Run) and (last.path, last.job, last.known) == (path, job, known):
-                self.usage[position] = last._replace(until_ms=run.until_ms)
-            else:
-                self._open_runs[number] = len(self.usage)
-                self.usage.append(run)
-        for start_ms, job in self.bookings:
-            span = max(self.now_ms, start_ms), min(until_ms, job.ends_ms)
-            if span[0] < span[1]:
-                self.usage.append(Run(self.path(BOOKER), job, *span, known))
-        self.now_ms = until_ms
+        ends = {each.ends_ms for each in self.jobs.values() if each.reservation}
+        for end_ms in (*sorted(each for each in ends if self.now_ms < each < until_ms), until_ms):
+            for number, job in self.jobs.items():
+                self._charge(number, job, end_ms)
+            for number, booking in self.bookings.items():
+                if booking.is_open and booking.has_node:
+                    self._charge(number, self._undrawn(number), end_ms)
+            self.now_ms = end_ms
         self._follow_zone()
 
-    def delay_bookings(self, until_ms: int) -> None:
-        """A reservation that is due to open during an outage opens at its end."""
-        self.bookings = [
-            (until_ms if self.now_ms < start_ms < until_ms else start_ms, job)
-            for start_ms, job in self.bookings
-        ]
+    def _undrawn(self, number: int) -> Job:
+        capacity = self.bookings[number].capacity
+        amounts = Counter(dict(capacity.resources))
+        for job in self.jobs.values():
+            if job.reservation == number and job.ends_ms > self.now_ms and not job.replaces:
+                amounts -= Counter(dict(job.resources))
+        return capacity._replace(resources=tuple(amounts.items()))
+
+    def _charge(self, number: int, job: Job, until_ms: int) -> None:
+        path = () if job.replaces else self.path(job.agent_type)
+        until_ms = min(until_ms, job.ends_ms)
+        if until_ms <= self.now_ms:
+            return
+        run = Run(path, job, self.now_ms, until_ms, self.prices, number in self.bookings)
+        position = self._open_runs.get(number)
+        last = None if position is None else self.usage[position]
+        if isinstance(last, Run) and last == run._replace(
+            from_ms=last.from_ms, until_ms=self.now_ms
+        ):
+            self.usage[position] = last._replace(until_ms=until_ms)
+        else:
+            self._open_runs[number] = len(self.usage)
+            self.usage.append(run)
 
     def add_call(
         self,
@@ -180,6 +206,12 @@ class Ledger:
         from_ms = 0 if period == ROLLING else self._bill_start_ms(period)
         self.budgets.append(Budget(quota, period, length_ms, amount, *moment, from_ms))
         return self.budgets[-1]
+
+    def adjust(self, budget: Budget, amount: Fraction) -> None:
+        """Add to a budget's spending. A credit stops at no spending."""
+        if amount < 0:
+            amount = max(amount, -self.spent(budget, self.bounds(budget.period, self.now_ms)[0]))
+        budget.adjustments.append((self.now_ms, amount))
 
     # Periods
 
@@ -258,9 +290,9 @@ class Ledger:
         amounts = Counter[tuple[str, str, str]]()
         for item in self.usage:
             team = team_of(item.path)
-            if team == BOOKER:
-                continue
             if isinstance(item, Run):
+                if item.is_undrawn:
+                    continue
                 span_ms = max(0, min(until_ms, item.until_ms) - max(from_ms, item.from_ms))
                 for kind, amount in item.job.resources:
                     amounts[team, kind, item.job.node_class] += amount * span_ms
@@ -275,7 +307,7 @@ class Ledger:
         if earlier_from_ms is None:
             is_first_period = budget.period != ROLLING and from_ms <= budget.set_ms
             earlier_from_ms = budget.counted_from_ms if is_first_period else from_ms
-        total = Fraction()
+        total = sum((each for at_ms, each in budget.adjustments if at_ms >= from_ms), Fraction())
         for position, item in enumerate(self.usage):
             if budget.quota not in item.path:
                 continue
@@ -301,15 +333,28 @@ class Ledger:
             self.spent(budget, from_ms, max(late_ms, budget.set_ms - budget.length_ms)),
         )
 
-    def find_overspending(self, before: Mapping[int, Job]) -> Iterator[tuple[Budget, Fraction]]:
+    def plans(self) -> dict[int, Plan]:
+        """Return the work with a duration. A draw adds only the kinds that are not reserved."""
+        plans = {
+            number: Plan(each.capacity, each.start_ms) for number, each in self.bookings.items()
+        }
+        for number, job in self.jobs.items():
+            booking = self.bookings.get(job.reservation)
+            reserved = dict(booking.capacity.resources) if booking else {}
+            resources = tuple(each for each in job.resources if each[0] not in reserved)
+            plans[number] = Plan(job._replace(resources=resources))
+        return {number: plan for number, plan in plans.items() if plan.job.ends_ms != NEVER}
+
+    def find_overspending(self, before: Mapping[int, Plan]) -> Iterator[tuple[Budget, Fraction]]:
         """Yield the budgets that work admitted since `before` would overspend, at the prices known now."""
-        admitted = {number for number, job in self.jobs.items() if _is_new(job, before.get(number))}
+        plans = self.plans()
+        admitted = {number for number, plan in plans.items() if _is_new(plan, before.get(number))}
         if not admitted:
             return
-        others = {number: job for number, job in self.jobs.items() if number not in admitted}
+        others = {number: plan for number, plan in plans.items() if number not in admitted}
         without = others | {number: before[number] for number in admitted & before.keys()}
         for budget in self.budgets:
-            runs, other_runs = (self._planned(budget, each) for each in (self.jobs, without))
+            runs, other_runs = (self._planned(budget, each) for each in (plans, without))
             for span in self._periods(budget, runs) if runs != other_runs else ():
                 planned = self._planned_cost(runs, *span)
                 if planned > self._planned_cost(other_runs, *span):
@@ -317,13 +362,13 @@ class Ledger:
                     if total > budget.amount:
                         yield budget, total - budget.amount
 
-    def _planned(self, budget: Budget, jobs: Mapping[int, Job]) -> list[Run]:
-        """Return the rest of the work with a duration, as if each migration ended now."""
-        originals = {job.replaces for job in jobs.values()}
+    def _planned(self, budget: Budget, plans: Mapping[int, Plan]) -> list[Run]:
+        """Return the rest of a budget's plans, as if each migration ended now."""
+        originals = {each.job.replaces for each in plans.values()}
         return [
-            Run(path, job, self.now_ms, job.ends_ms, self.prices)
-            for number, job in sorted(jobs.items())
-            if job.ends_ms != NEVER and number not in originals
+            Run(path, job, max(self.now_ms, start_ms), job.ends_ms, self.prices)
+            for number, (job, start_ms) in sorted(plans.items())
+            if number not in originals
             if budget.quota in (path := self.path(job.agent_type))
         ]
 
@@ -334,7 +379,7 @@ class Ledger:
         """Yield the periods that some runs touch, or the rolling windows that start or end with a change."""
         last_ms = max((run.until_ms for run in runs), default=0)
         if budget.period == ROLLING:
-            changes = {self.now_ms, *(run.until_ms for run in runs)}
+            changes = {at_ms for run in runs for at_ms in (run.from_ms, run.until_ms)}
             changes.update(each.effective_ms for each in self.prices.entries)
             for at_ms in sorted(each for each in changes if self.now_ms <= each <= last_ms):
                 yield at_ms - budget.length_ms, at_ms
@@ -346,8 +391,12 @@ class Ledger:
             yield start_ms, at_ms
 
 
-def _is_new(job: Job, before: Job | None) -> bool:
-    return before is None or job._replace(replaces=0) != before._replace(replaces=0)
+def _is_new(plan: Plan, before: Plan | None) -> bool:
+    """Ignore a new class of node, because a relabelled node or a moved reservation is no request."""
+    if before is None:
+        return True
+    size = plan.job.resources, plan.job.ends_ms, plan.start_ms
+    return size != (before.job.resources, before.job.ends_ms, before.start_ms)
 
 
 def _split(from_ms: int, until_ms: int, prices: PriceList) -> Iterable[tuple[int, int]]:

@@ -33,7 +33,8 @@ from raftalloc.service.reads.past_states import REPLY_OK
 from raftalloc.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections import Counter
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from google.protobuf.message import Message
 
@@ -102,16 +103,22 @@ class _RollupWorker(_Worker):
         self._host.close()
 
 
+async def _stream_one(request: Message) -> AsyncIterator[Message]:
+    yield request
+
+
 class Replica:
     """A replica that can be opened again after `close`.
 
     Attributes:
+        counts: It counts each RPC that succeeds there, by its name.
         rollups_running: Clear it to pause the rollup worker.
         saves_rollups: Whether that worker saves a checkpoint when it stops.
     """
 
-    def __init__(self, directory: str, now_ms: int) -> None:
+    def __init__(self, directory: str, now_ms: int, counts: Counter[str]) -> None:
         self.clock = _ManualClock(now_ms)
+        self.counts = counts
         self.rollups_running = asyncio.Event()
         self.rollups_running.set()
         self.saves_rollups = True
@@ -140,12 +147,16 @@ class Replica:
         return _QueryWorker(*arguments)
 
     async def call(self, name: str, request: Message) -> Any:
-        """Call an RPC, such as `Allocator/Allocate`."""
+        """Call an RPC, such as `Allocator/Allocate`. A stream gets one request."""
         service, _, method = name.partition("/")
-        output = SERVICES[f"{PACKAGE}.{service}"].methods_by_name[method].output_type
-        response, _ = await self.transport.unary(
-            f"/{PACKAGE}.{name}", request, GetMessageClass(output), timeout=CALL_SECONDS
-        )
+        descriptor = SERVICES[f"{PACKAGE}.{service}"].methods_by_name[method]
+        path, output = f"/{PACKAGE}.{name}", GetMessageClass(descriptor.output_type)
+        if descriptor.client_streaming:
+            responses = self.transport.duplex(path, _stream_one(request), output)
+            (response,) = [each async for each in responses]
+        else:
+            response, _ = await self.transport.unary(path, request, output, timeout=CALL_SECONDS)
+        self.counts[name] += 1
         return response
 
     async def inspect(self, read: Callable[[State], Any]) -> Any:

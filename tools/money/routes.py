@@ -25,7 +25,6 @@ from raftalloc.client.client import Client
 from raftalloc.client.model.price_tables import KEYS
 from raftalloc.client.throttle.pricing import list_prices
 from raftalloc.config.schema.setup import Prices
-from raftalloc.server.rpc import SERVICES
 from tools.money.prices import DISCOUNT, LIST, RESOURCES
 
 if TYPE_CHECKING:
@@ -62,8 +61,6 @@ def find_undrawn(counts: Counter[str]) -> list[str]:
 
 
 def _list_routes() -> Iterator[str]:
-    for service in SERVICES.values():
-        yield from (f"rpc {name}" for name in service.methods_by_name if "Price" in name)
     for message in (analytics_pb2.PricePatch, analytics_pb2.PriceImport):
         yield from (f"{message.__name__}.{each.name}" for each in message.DESCRIPTOR.fields)
     yield from (f"file {key}" for key in (*KEYS, *Prices.model_fields))
@@ -136,7 +133,7 @@ def add_prices(rates: Any, token_rates: Any, prices: Iterable[Price]) -> None:
 
 
 class _CountingTransport:
-    """Counts the price RPCs that succeed, and the fields that they set."""
+    """Counts the RPCs that succeed, and the fields that edits of prices set."""
 
     def __init__(self, replica: Replica, counts: Counter[str]) -> None:
         self._replica = replica
@@ -147,8 +144,7 @@ class _CountingTransport:
 
     async def unary(self, method: str, request: Message, *args: Any, **kwargs: Any) -> Any:
         reply = await self._replica.transport.unary(method, request, *args, **kwargs)
-        if "Price" in method:
-            self._counts[f"rpc {method.rpartition('/')[2]}"] += 1
+        self._counts[method.rpartition(".")[2]] += 1
         if isinstance(request, analytics_pb2.EditPricesRequest):
             for part in (request.patch, request.patch.imported):
                 self._counts.update(
