@@ -352,7 +352,9 @@ class Ledger:
         if not admitted:
             return
         others = {number: plan for number, plan in plans.items() if number not in admitted}
-        without = others | {number: before[number] for number in admitted & before.keys()}
+        # A change, even a refused one, can book a window again under a new number.
+        replaced = {number for number in before.keys() - plans.keys() if before[number].start_ms}
+        without = others | {each: before[each] for each in (admitted & before.keys()) | replaced}
         for budget in self.budgets:
             runs, other_runs = (self._planned(budget, each) for each in (plans, without))
             for span in self._periods(budget, runs) if runs != other_runs else ():
