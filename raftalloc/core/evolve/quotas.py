@@ -29,7 +29,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaOverrun,
     QuotaSpec,
 )
-from raftalloc.core.quota import adjustment
+from raftalloc.core.quota import adjustment, window_costs
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.model_usage import allocation_derived, undrawn_derived
 from raftalloc.core.quota.nominal_shares import divide_nominal
@@ -91,10 +91,9 @@ def _rows_to_recount(
     spec = state.quotas.specs.get(row, NO_QUOTA_SPEC)
     if spec.budgets != old_spec.budgets or spec.workflow_budgets != old_spec.workflow_budgets:
         rows.append(row)
-    if state.quotas.allocations[row] or (
-        state.reservations.by_id and state.rules.reservations_spend
-    ):
-        ancestors = list(state.quotas.chain(row))[1:]
+    ancestors = list(state.quotas.chain(row))[1:]
+    has_moved = ancestors != old_ancestors
+    if has_moved and (state.quotas.allocations[row] or any(window_costs.paid_by(state, (row,)))):
         rows += [left for left in old_ancestors if left not in ancestors]
         rows += [joined for joined in ancestors if joined not in old_ancestors]
     return rows

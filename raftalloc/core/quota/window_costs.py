@@ -120,14 +120,26 @@ def rises_of(
 
 def paid_by(state: State, quotas: Collection[int]) -> Iterator[tuple[list[int], Reservation]]:
     """Yield each reservation below some quotas, with those of them that it spends."""
-    if not (quotas and state.rules.reservations_spend):
-        return
     reservations = state.reservations
-    for agent_type in work.counted(sorted(reservations.by_payer), 2):
-        chain = state.quotas.chain(state.quotas.row(agent_type))
-        if payers := [row for row in chain if row in quotas]:
-            for reservation_id in work.counted(reservations.by_payer[agent_type], 1):
-                yield payers, reservations.by_id[reservation_id]
+    if not (reservations.by_payer and state.rules.reservations_spend):
+        return
+    for agent_type in sorted(filter(reservations.by_payer.__contains__, _subtrees(state, quotas))):
+        payers = [row for row in state.quotas.chain(state.quotas.row(agent_type)) if row in quotas]
+        for reservation_id in work.counted(reservations.by_payer[agent_type], 3):
+            yield payers, reservations.by_id[reservation_id]
+
+
+def _subtrees(state: State, quotas: Collection[int]) -> dict[str, None]:
+    """Return the names of some quotas and their descendants."""
+    found: dict[str, None] = {}
+    to_visit = [row for row in quotas if row >= 0]
+    while to_visit:
+        work.spend(1)
+        row = to_visit.pop()
+        if (name := state.quotas.names[row]) not in found:
+            found[name] = None
+            to_visit += state.quotas.child_rows.get(row, ())
+    return found
 
 
 def collect(state: State, quotas: Collection[int]) -> dict[int, list[WindowCost]]:

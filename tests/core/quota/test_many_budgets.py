@@ -7,7 +7,7 @@ from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.core import work
 from raftalloc.server.convert.quotas import parse_apply_quotas
 from tests.core.support.budgets import set_quota, spent
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import HOUR, Harness
 
 UNLIMITED = 10**12
@@ -40,6 +40,35 @@ def test_ten_times_the_budgets_take_ten_times_the_work(before):
         for teams in (50, 500)
     )
     assert large < 11 * small
+
+
+def book(team):
+    return reserve(team, cpu=1, start_ms=HOUR, duration_ms=HOUR)
+
+
+def test_budgets_of_teams_with_reservations_take_work_in_proportion():
+    def count(teams):
+        windows = (book(f"team{each}") for each in range(teams))
+        harness = Harness(node("n1", cpu=8_000), set_budgets(teams, 100), *windows, replicas=None)
+        return count_work(harness, set_budgets(teams, 200))
+
+    assert count(200) < 11 * count(20)
+
+
+def test_new_teams_do_not_recount_their_parent_for_another_teams_reservation():
+    def count(*windows):
+        harness = Harness(
+            node("n1", cpu=8_000),
+            set_quota("org", budgets={"cost": "100/month"}),
+            set_quota("lab", parent="org"),
+            *[allocate("lab", cpu=1)] * 100,
+            *windows,
+            replicas=None,
+        )
+        teams = {f"team{each}": {"parent": "org"} for each in range(50)}
+        return count_work(harness, set_quotas(teams))
+
+    assert count(book("lab")) < 1.5 * count()
 
 
 def test_team_that_moves_late_in_a_batch_spends_only_its_new_parents_budget():
