@@ -8,7 +8,7 @@ from raftalloc.analytics.analysis import cost, invoices
 from raftalloc.analytics.analysis.history import View
 from raftalloc.analytics.analysis.past_spending import read_spending
 from raftalloc.analytics.analysis.projection import BudgetBalance
-from raftalloc.analytics.analysis.spending import read_recent_calls
+from raftalloc.analytics.analysis.spending import read_patterns, read_recent_calls
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.api.v1.analytics_pb2 import CostRequest
 from raftalloc.core.model.throttling.throttle import (
@@ -19,7 +19,7 @@ from raftalloc.core.model.throttling.throttle import (
 )
 from tests.analytics.analysis.recorded import EPOCH_MS, HOUR, RecordedLog
 from tests.core.support.budgets import set_prices, set_quota, spent
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.core.throttle.harness import NAME, caller, rate
 from tests.core.throttle.harness import cost as amounts
 
@@ -59,6 +59,21 @@ def test_cached_tokens_without_a_price_cost_the_same_everywhere():
     assert [*costs, earlier_spending(log, ["acme"])["acme"]] == pytest.approx([0.26] * 5)
     assert not any((report.unpriced, report.groups[0].incomplete, line.incomplete))
     assert "cache_read_tokens" in report.warnings[0]
+
+
+def test_undrawn_capacity_counts_in_the_pattern_and_the_past_of_cost_budgets_only():
+    quota = set_quota("a", budgets={"cost": "5000/month", "cpu": "5000h/month"})
+    log = RecordedLog(node("n", cpu=8_000), SET_PRICES, quota)
+    (booked,) = log.at(0, reserve("a", cpu=4_000, start_ms=0, duration_ms=0))
+    log.at(0, allocate("a", cpu=1_000, reservation_id=booked.subject))
+    log.at(48 * HOUR)
+    state = log.state
+    accounts = state.budgets.stored(state.quotas.row("a"))
+    budgets = [BudgetBalance.of("a", each, state.now_ms) for each in accounts]
+    for budget, pattern in zip(budgets, read_patterns(read(log), budgets, PRICES), strict=True):
+        assert pattern.rates == pytest.approx([budget.rate] * 24)
+    assert sorted(spent(state, "a")) == [48, 192]
+    assert earlier_spending(log, ["a"]) == {"a": 192}
 
 
 def test_projection_prices_each_teams_own_tokens():

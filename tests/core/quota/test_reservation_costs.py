@@ -276,6 +276,18 @@ def test_window_pays_each_price_from_its_time():
     assert spent(harness.state, "t") == [102]
 
 
+@pytest.mark.parametrize("budget", ["1000/month", "1000/10h"])
+@pytest.mark.parametrize(("is_step", "expected"), [(False, 86), (True, 5.5)])
+def test_outage_charges_a_window_until_its_end_and_a_clock_step_does_not(budget, is_step, expected):
+    harness = cluster(budget, changes=[(3 * HOUR, {"gpu": {"H100": 30}, "cpu": 2}, {})])
+    start(harness, cpu=1_000, reservation_id=book(harness, 0, 4))
+    book(harness, 2, 1)  # It never opens.
+    book(harness, 7, 2)
+    harness.advance(HOUR // 2)
+    harness.submit_at(8 * HOUR, commands.TakeLead("r2", 8 * HOUR - harness.now_ms, is_step))
+    assert figures(harness)[:2] == [expected, 30]
+
+
 def test_moved_quota_takes_its_window_along():
     harness = cluster()
     harness.submit(set_quota("other", budgets={"cost": "100/month"}), set_quota("u", parent="t"))
