@@ -49,7 +49,7 @@ STEPS: dict[str, tuple[Step, int]] = {
     "Quotas/ReturnBudget": (quotas.return_delegation, 2),
     "Quotas/SetQuota": (quotas.create_or_move, 4),
     "Reservations/Cancel": (reservations.cancel, 3),
-    "Reservations/Reserve": (reservations.reserve_or_change, 20),
+    "Reservations/Reserve": (reservations.reserve_or_change, 16),
     "Reservations/Trigger": (reservations.trigger, 2),
     "Throttle/Acquire": (calls.acquire_without_hold, 2),
     "Throttle/DeleteLimit": (calls.delete_limit_during_call, 1),

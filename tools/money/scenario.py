@@ -154,7 +154,7 @@ class Scenario:
         has_end = allocation.ends_ms and not allocation.end_imposed
         return Job(
             booking.capacity.agent_type if booking else allocation.agent_type,
-            self.classes[allocation.node_id],
+            self.classes.get(allocation.node_id, ""),  # `Rebind` can leave work unplaced.
             tuple(sorted(allocation.resources.items())),
             allocation.ends_ms if has_end else NEVER,
             allocation.replaces_id,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import analytics_pb2
 from tools.money.rpcs import list_steps
 from tools.money.scenario import FIRST_QUOTAS, LATE_QUOTAS, Scenario
-from tools.money.steps import calls, fleet, periods, prices, quotas, work
+from tools.money.steps import calls, fleet, periods, prices, quotas, reservations, work
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -22,6 +22,8 @@ OTHER_STEPS = {
     periods.check_reports: 2,
     prices.price_something_else: 3,
     quotas.add_budget_with_paused_rollups: 2,
+    reservations.compete_for_a_later_period: 4,
+    reservations.move_quota_with_a_window: 4,
     work.draw: 14,
 }
 """The weights of the steps that stand for no RPC of their own."""

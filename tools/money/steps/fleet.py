@@ -16,8 +16,8 @@ POOL = "pool"
 
 def _pick_node(scenario: Scenario) -> str:
     """Return a node, which mostly has work or a reservation."""
-    used = [each.node_id for each in (*scenario.live, *scenario.reservations) if each.node_id]
-    return scenario.rng.choice(sorted({*used}) * 3 + list(NODES))
+    used = {each.node_id for each in (*scenario.live, *scenario.reservations)}
+    return scenario.rng.choice(sorted(used & NODES.keys()) * 3 + list(NODES))
 
 
 async def register(

@@ -3,8 +3,9 @@
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
-from tools.money.ledger import HOUR_MS
-from tools.money.scenario import AGENT_TYPES, Reservation
+from tools.money.ledger import HOUR_MS, ROLLING, UNIT
+from tools.money.scenario import AGENT_TYPES, LATE_QUOTAS, Reservation
+from tools.money.steps import periods, quotas
 from tools.money.steps.work import PRIORITIES, pick_resources
 
 if TYPE_CHECKING:
@@ -69,6 +70,49 @@ async def _change(scenario: Scenario, reservation_id: int) -> None:
         request.duration_ms += _pick_duration_ms(scenario)
     if await scenario.submit("Reservations/Reserve", request):
         scenario.note("changed reservation")
+
+
+async def compete_for_a_later_period(scenario: Scenario) -> None:
+    """Book two windows in a budget's next period, of which it can mostly afford only one."""
+    rng, ledger = scenario.rng, scenario.ledger
+    payers = [
+        (budget, agent_type)
+        for budget in ledger.budgets
+        for agent_type in AGENT_TYPES
+        if budget.quota in ledger.path(agent_type)
+    ]
+    if not payers:
+        return
+    budget, agent_type = rng.choice(payers)
+    if budget.period == ROLLING:
+        start_ms = ledger.now_ms + 2 * budget.length_ms
+    else:
+        start_ms = ledger.bounds(budget.period, ledger.now_ms)[1]
+    price = ledger.prices.of_resource("gpu", "spot", start_ms) or 1
+    gpu_ms = int(HOUR_MS * budget.amount / price * rng.randint(50, 90) / 100)
+    nodes = 1 if gpu_ms < 4 * 10 * HOUR_MS else 2
+    for _ in range(2):
+        request = reservations_pb2.ReserveRequest(
+            workflow_id="booking",
+            agent_type=agent_type,
+            resources={"gpu": 4 * UNIT},
+            nodes=nodes,
+            start_ms=start_ms + rng.randrange(HOUR_MS),
+            duration_ms=max(60_000, gpu_ms // (4 * nodes)),
+        )
+        await scenario.submit("Reservations/Reserve", request)
+
+
+async def move_quota_with_a_window(scenario: Scenario) -> None:
+    """Move a quota, which often has no allocations, while its reservation is open."""
+    rng = scenario.rng
+    name, parents = rng.choice(LATE_QUOTAS), rng.sample(("root", "org", "speech"), 2)
+    await quotas.set_parent(scenario, name, parents[0])
+    request = _pick_request(scenario)
+    request.agent_type, request.earliest, request.duration_ms = name, True, HOUR_MS
+    await scenario.submit("Reservations/Reserve", request)
+    await quotas.set_parent(scenario, name, parents[1])
+    await periods.pass_time(scenario)
 
 
 async def trigger(scenario: Scenario) -> None:
