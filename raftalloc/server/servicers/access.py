@@ -73,6 +73,8 @@ class AccessServicer:
         )
 
     async def WhoAmI(self, request: pb.WhoAmIRequest, call: Call) -> pb.WhoAmIResponse:
+        if principal := validation.optional_name("principal", request.principal):
+            return self._describe_token(principal, call)
         limits = self._engine.state.access.limits.get(call.principal)
         method = "token" if call.is_token else "certificate" if call.certificates else "none"
         return pb.WhoAmIResponse(
@@ -80,6 +82,23 @@ class AccessServicer:
             authenticated_by=method,
             token_expires_ms=call.token_expires_ms,
             grants=[_grant_to_proto(call.principal, each) for each in call.authority.grants],
+            limits=convert.limits_to_proto(limits) if limits else None,
+            index=self._engine.index,
+        )
+
+    def _describe_token(self, principal: str, call: Call) -> pb.WhoAmIResponse:
+        if not Authority(call.principal, access.MANAGE_ACCESS, call.authority.grants).grants:
+            raise Forbidden(
+                f"principal {call.principal} does not have the permission {access.MANAGE_ACCESS} "
+                "for the whole cluster; ask an administrator"
+            )
+        tables = self._engine.state.access
+        grants = self._policy.grants(tables, principal, is_token=True)
+        limits = tables.limits.get(principal)
+        return pb.WhoAmIResponse(
+            principal=principal,
+            authenticated_by="token",
+            grants=[_grant_to_proto(principal, each) for each in grants],
             limits=convert.limits_to_proto(limits) if limits else None,
             index=self._engine.index,
         )

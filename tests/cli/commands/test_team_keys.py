@@ -87,11 +87,12 @@ def test_a_role_that_cannot_read_bindings_makes_keys(cli, replica, monkeypatch):
         raise Forbidden("the audit permission is missing")
 
     monkeypatch.setattr(tokens, "fetch", forbid)
-    result = cli("auth token create lab --budget cost=500/month")
-    assert "the bindings of lab could not be read" in result.stderr
+    assert "warning" not in cli("auth token create lab --budget cost=500/month").stderr
     bindings = json.loads(cli("auth list --json").stdout)["bindings"]
     assert ("lab", "agent") in [(each["principal"], each["role"]) for each in bindings]
     assert "warning" not in cli("auth token create lab").stderr
+    cli("auth bind ci --role agent")
+    assert "ci-key" in cli("auth token create ci --budget cost=1/month", exit_code=2).stderr
 
 
 @pytest.mark.parametrize("verb", ["set", "update"])

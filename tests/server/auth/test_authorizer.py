@@ -65,6 +65,24 @@ def test_token_works_until_it_expires_and_is_stored_only_as_a_digest():
     run(scenario)
 
 
+def test_only_a_manager_of_access_reads_the_grants_of_another_principal():
+    async def scenario(harness):
+        role = access_pb2.Role(name="keys", permissions=["manage-access"])
+        await harness.admin.access.set_role(access_pb2.SetRoleRequest(role=role))
+        await harness.bind("ci", "agent")
+        await harness.bind("alice", "operator")
+        token = await issue_token(harness.admin, "alice", HOUR_MS)
+        alice = Client(transport=TokenTransport(harness.replica.transport, token.secret))
+        question = access_pb2.WhoAmIRequest(principal="ci")
+        with pytest.raises(Forbidden):
+            await alice.access.who_am_i(question)
+        await harness.bind("alice", "keys")
+        (grant,) = (await alice.access.who_am_i(question)).grants
+        assert (grant.binding.principal, grant.binding.role) == ("ci", "agent")
+
+    run(scenario)
+
+
 @pytest.mark.parametrize(
     "header", ["", "Bearer", "Bearer wrong", "Basic YTpi", "Bearer " + "x" * 9000]
 )

@@ -80,18 +80,23 @@ def create(
 
 
 def _read_access(connection: Connection, principal: str) -> pb.ListAccessResponse | None:
-    """Return a principal's bindings and all roles, or None if the caller may not read them."""
+    """Return a principal's bindings, or None if the caller may not read them."""
     try:
         return fetch(connection, principal)
     except Forbidden:  # A custom role may manage access without `audit`.
         return None
 
 
+def _read_grants(connection: Connection, principal: str) -> list[pb.Grant]:
+    """Return the rights of a principal's tokens. Unlike `fetch`, this does not need `audit`."""
+    request = pb.WhoAmIRequest(principal=principal)
+    return list(connection.call(lambda client: client.access.who_am_i(request)).grants)
+
+
 def _set_up_team(connection: Connection, name: str, settings: dict[str, object]) -> None:
-    access = _read_access(connection, name)
-    if access:
-        _require_no_other_payer(connection, name, access)
-    bindings = access.bindings if access else ()
+    grants = _read_grants(connection, name)
+    _require_no_other_payer(connection, name, grants)
+    bindings = (each.binding for each in grants)
     # Binding again would reset the priority ceiling.
     is_bound = any((each.role, each.quota, each.pool) == ("agent", name, "") for each in bindings)
     response, known = connection.call(
@@ -106,22 +111,13 @@ def _set_up_team(connection: Connection, name: str, settings: dict[str, object])
     misspelt = connection.call(lambda client: check_budget_names(client, [quota]))
     for warning in (*response.budget_warnings, *misspelt):
         output.print_line(f"warning: {warning}", error=True)
-    if access is None:
-        output.print_line(
-            f"warning: the bindings of {name} could not be read, so its priority ceiling is now the default, "
-            "and any other binding lets the key escape its caps",
-            note="reading them needs the audit permission",
-            error=True,
-        )
 
 
-def _require_no_other_payer(
-    connection: Connection, name: str, access: pb.ListAccessResponse
-) -> None:
+def _require_no_other_payer(connection: Connection, name: str, grants: list[pb.Grant]) -> None:
     """Raise InvalidRequest if a principal can charge a quota other than its own, as its new key then could."""
-    spending = {each.name for each in access.roles if {ALLOCATE, RESERVE} & {*each.permissions}}
-    for binding in access.bindings:
-        if binding.role in spending and binding.quota != name:
+    for grant in grants:
+        binding = grant.binding
+        if {ALLOCATE, RESERVE} & {*grant.permissions} and binding.quota != name:
             raise InvalidRequest(
                 "principal",
                 f"{name} has the role {binding.role} for {describe_scope(binding.quota, binding.pool)}, "
@@ -131,10 +127,10 @@ def _require_no_other_payer(
 
 
 def _suggest_name(connection: Connection, name: str) -> str:
-    access = fetch(connection, "")
-    taken = {*access.former_principals, *(each.principal for each in access.bindings)}
+    access = _read_access(connection, "")
+    former = set(access.former_principals if access else ())
     names = (f"{name}-key{number if number > 1 else ''}" for number in count(1))
-    return next(each for each in names if each not in taken)
+    return next(each for each in names if each not in former and not _read_grants(connection, each))
 
 
 def _describe_change(quota: quotas_pb2.QuotaNode, known: quotas_pb2.QuotaUsage | None) -> str:
