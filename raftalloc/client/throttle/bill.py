@@ -23,6 +23,7 @@ Bill = int
 LANE: Final = (1 << 64) - 1
 """The mask of the first lane, which counts requests."""
 _SHIFTS: Final = range(0, 64 * len(BILL_FIELDS), 64)
+_NAMED_SHIFTS: Final = tuple(zip(BILL_FIELDS, _SHIFTS, strict=True))
 SIGNS: Final = sum(1 << 63 << shift for shift in _SHIFTS)
 _INPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("input_tokens")]
 _OUTPUT_SHIFT: Final = _SHIFTS[BILL_FIELDS.index("output_tokens")]
@@ -133,8 +134,11 @@ def has_cost(bill: Bill) -> bool:
 
 def weigh(bill: Bill, weights: throttle_pb2.Bill) -> int:
     """Return what a bill spends of the budget that has these weights."""
-    counts = zip(BILL_FIELDS, unpack(bill), strict=True)
-    return sum(count * getattr(weights, name) for name, count in counts)
+    total = 0
+    for name, shift in _NAMED_SHIFTS:  # Every call is weighed, and most lanes are empty.
+        if count := bill >> shift & LANE:
+            total += count * getattr(weights, name)
+    return total
 
 
 def count_margin(bill: Bill) -> int:
