@@ -137,7 +137,7 @@ class Driver:
         if pricing is None or self._is_closed or self.loop.is_closed():
             return None
         size = size_of(bill, estimate, pricing)
-        state.meter.reports_each_call = size >= 1
+        state.meter.reports_first = True
         if size < 1 and self._reports.share(state.next_sequence, size):
             return None
         if state.is_in_outage or self.service.is_outage(REPORT_WAIT_S):

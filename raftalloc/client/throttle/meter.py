@@ -28,8 +28,8 @@ class Meter:
         takes_cost: Whether bills should carry the costs of calls.
         slack: The part of the running calls' estimates that they have not yet incurred.
         start: The bill of the latest call with slack, as of its admission.
-        reports_each_call: Whether the latest call was too dear to share a report. The stock then hides no
-            finished call, so it is not billed if the process dies.
+        reports_first: Whether responses wait for their reports. The stock then hides only a bounded cost of
+            finished calls, so it is not billed if the process dies.
         unmetered_calls: The number of settled calls that reported no usage.
         committed: The usage that settled calls may still add to their estimates.
     """
@@ -43,7 +43,7 @@ class Meter:
         self.takes_cost = False
         self.slack = 0
         self.start = 0
-        self.reports_each_call = False
+        self.reports_first = False
         self.unmetered_calls = 0
         self.committed = 0
         self._ended = self._reported = self._estimated = 0
@@ -135,11 +135,13 @@ class Meter:
         if self.need != need:
             reading.MergeFrom(MeterReading(least=bills.to_proto(self.need)))
         if self.start:
-            start = bills.scale(queued - queue.slack, 1) or self.start
-            unused = (
-                1 if self.reports_each_call else start
-            )  # An empty bill would mean the whole hold.
-            start = start if queued else unused
+            starting = queued - queue.slack
+            if self.reports_first:
+                # The cluster bills `start` for every granted call, so spread the waiting calls' bill over them.
+                start = bills.scale(starting & ~LANE | max(1, starting & LANE, wanted_calls), 1)
+                unused = 1  # An empty bill would mean the whole hold.
+            else:
+                start = unused = bills.scale(starting, 1) or self.start
             accrued = running - self.slack + bills.scale(unused, stock & LANE)
             reading.MergeFrom(
                 MeterReading(

@@ -1,12 +1,18 @@
 """The token requests that a response waits for, and the bound on those that it does not."""
 
+from unittest import mock
+
 import pytest
 
-from raftalloc.api.v1.throttle_pb2 import Bill, BudgetBalance, CallPricing
+from raftalloc.api.v1.throttle_pb2 import Bill, BudgetBalance, CallPricing, ThrottleCaller
 from raftalloc.client.throttle import reports
 from raftalloc.client.throttle.bill import of_usage
+from raftalloc.client.throttle.driver import Driver
+from raftalloc.client.throttle.meter import Meter
 from raftalloc.client.throttle.reports import Reports, size_of
+from raftalloc.client.throttle.state import LimiterState
 from raftalloc.client.throttle.usage import TokenUsage
+from raftalloc.client.throttle.waiters import WaitQueue
 from tests.client.throttle.harness import Cluster
 
 CALLS = 100
@@ -82,3 +88,28 @@ TOKEN_BUDGET = BudgetBalance(left=500_000_000, weights=Bill(input_tokens=1_000))
 def test_size_of_a_thousand_tokens(pricing, estimate, size):
     bill, held = (of_usage(1, TokenUsage(input=each)) for each in (1_000, estimate))
     assert size_of(bill, held, pricing) == pytest.approx(size)
+
+
+@pytest.mark.usefixtures("limiters")
+def test_stock_is_not_billed_after_a_cheap_call():
+    state = LimiterState(ThrottleCaller(name="llm"), "holder", outage_timeout=0)
+    driver = Driver(state, mock.Mock(), mock.Mock(is_closed=lambda: False))
+    cheap, dear = (of_usage(1, TokenUsage(input=each)) for each in (10, 300_000))
+    meter = state.meter
+    meter.pricing = CallPricing(prices=THREE_PER_MILLION)
+    meter.admitted, meter.ceiling, meter.start = cheap, 6 * cheap, dear
+    meter.settle(cheap, cheap, False)
+    assert driver.report(cheap, cheap) is None
+    reading = meter.read(None, WaitQueue(), kept_calls=5, wanted_calls=5)
+    assert reading.keep.input_tokens == 50
+    assert (reading.accrued, reading.start) == (Bill(requests=5), Bill(requests=1))
+
+
+def test_calls_requested_ahead_add_nothing_to_the_bill_of_a_waiting_call():
+    meter = Meter("")
+    meter.reports_first = True
+    meter.start = bill = of_usage(1, TokenUsage(input=300_000))
+    head = mock.Mock(bill=bill, least=bill)
+    reading = meter.read(head, mock.Mock(bill=bill, slack=0), kept_calls=0, wanted_calls=10)
+    assert reading.want.input_tokens == 3_000_000
+    assert reading.start == Bill(requests=1, input_tokens=30_000)
