@@ -13,11 +13,21 @@ from pathlib import Path
 import openai
 
 from raftalloc import SyncResourceManager
+from raftalloc.cli.main import main
+from raftalloc.client.throttle import driver, reports, state
 from raftalloc.integrations.llm import rate_limited
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 STORED_ID = "stored"
 """A conversation that the provider keeps. A request does not show its size."""
 LANES = 3
+PATIENCE_S_MAX = 10
+
+
+def allow_slow_writes():
+    """Keep a busy machine from passing for an outage, in which a bill may be lost."""
+    reports.REPORT_WAIT_S = driver.REPORT_WAIT_S = WAIT_TIMEOUT_S
+    state.TOKEN_REQUEST_TIMEOUT_S = driver.TOKEN_REQUEST_DEADLINE_S = WAIT_TIMEOUT_S
 
 
 def question(job, number):
@@ -37,8 +47,7 @@ def note(job, answer):
 
 
 def options(job):
-    timeout = job.get("timeout", 60)
-    return {"base_url": job["url"], "api_key": job["key"], "timeout": timeout, "max_retries": 0}
+    return {"base_url": job["url"], "api_key": job["key"], "max_retries": 0}
 
 
 @functools.cache
@@ -55,6 +64,8 @@ def connect(job):
 
 def ask(job, number, client=None):
     arguments = question(job, number)
+    if "timeout" in job:  # On a busy machine, the first calls give up before they are sent.
+        arguments["timeout"] = min(job["timeout"] * 2**number, PATIENCE_S_MAX)
     with contextlib.suppress(Exception):  # A killed proxy also breaks streams.
         answer = (client or connect(job)).chat.completions.create(**arguments)
         note(job, list(answer)[-1] if arguments["stream"] else answer)
@@ -95,6 +106,9 @@ def in_processes(job):
 
 
 if __name__ == "__main__":
-    {"threads": in_threads, "tasks": in_tasks, "processes": in_processes}[sys.argv[1]](
-        json.loads(sys.argv[2])
-    )
+    allow_slow_writes()
+    if sys.argv[1] == "proxy":
+        main()
+    else:
+        kinds = {"threads": in_threads, "tasks": in_tasks, "processes": in_processes}
+        kinds[sys.argv[1]](json.loads(sys.argv[2]))

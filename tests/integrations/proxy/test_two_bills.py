@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 
 import pytest
@@ -28,9 +29,15 @@ GROUPS = ("pool", "threads", "tasks", "killed_proxy", "steady_proxy", "impatient
 class Provider(MockProvider):
     """Finishes and charges for every call, whether or not its caller waits."""
 
+    def __init__(self):
+        super().__init__()
+        self.impatient_have_gone = threading.Event()
+
     def respond(self, path, request):
         reply = super().respond(path, request)
-        time.sleep(3 * PATIENCE_S if request["model"] == "impatient" else 0.05)
+        if request["model"] == "impatient":
+            self.impatient_have_gone.wait()
+        time.sleep(0.05)
         return reply
 
 
@@ -63,7 +70,7 @@ class Site:
 
     def start_proxy(self):
         upstream = [f"llm={self._provider.url}", "--api-key-env", "llm=PROVIDER_KEY"]
-        arguments = ["raftalloc.cli.main", "proxy", *upstream, "--port", "0", "--json"]
+        arguments = [billed_worker.__name__, "proxy", *upstream, "--port", "0", "--json"]
         process = self._start(*arguments, stdout=subprocess.PIPE)
         process.url = json.loads(process.stdout.readline())["url"]
         return process
@@ -90,6 +97,13 @@ class Site:
             wanted = len(self.answers(group)) + 10
             eventually(lambda: len(self.answers(group)) >= wanted)  # noqa: B023
 
+    def await_contact(self, group):
+        """Wait until a group's process has had a reply from the present leader."""
+        # A second new report shows that the reply to the first has arrived.
+        for _ in range(2):
+            billed, _ = self.bill(group)
+            eventually(lambda: self.bill(group)[0] > billed)  # noqa: B023
+
     def stop_workers(self):
         (self._directory / "stop").touch()
 
@@ -102,7 +116,8 @@ class Site:
 
 @pytest.fixture
 def replicas(tmp_path, on_loop):
-    cluster = LocalCluster.create(tmp_path / "cluster", replicas=3, any_ports=True)
+    settings = {"raft": {"election_min_ms": 4000, "election_max_ms": 6000}}  # For a busy machine.
+    cluster = LocalCluster.create(tmp_path / "cluster", any_ports=True, settings=settings)
     try:
         cluster.start()
         on_loop(cluster.wait_leader())
@@ -115,6 +130,7 @@ def replicas(tmp_path, on_loop):
 def test_bills_agree_to_the_stated_loss(replicas, on_loop, tmp_path):
     with contextlib.ExitStack() as stack:
         provider = stack.enter_context(Provider())
+        stack.callback(provider.impatient_have_gone.set)
         provider.key = "sk-provider-0123456789"
         stored = Generation(billed_worker.STORED_ID, "none", "", 300_000)
         provider.generations[stored.id] = stored
@@ -140,11 +156,13 @@ def test_bills_agree_to_the_stated_loss(replicas, on_loop, tmp_path):
         on_loop(replicas.kill(leader := on_loop(replicas.wait_leader())))
         on_loop(replicas.wait_leader(other_than=leader))
         for group, processes in doomed.items():
-            site.await_answers(group)  # A process that dies during an outage can lose more.
+            site.await_contact(group)  # A process that dies during an outage can lose more.
+            site.await_answers(group)
             for process in processes:
                 process.kill()
         site.stop_workers()
         assert [each.wait(WAIT_TIMEOUT_S) for each in survivors] == [0, 0]
+        provider.impatient_have_gone.set()
 
         assert (len(site.answers("pool")), site.answers("impatient")) == (6, [])
         # The holds of the dead processes must expire before their estimates can be checked.
@@ -152,8 +170,10 @@ def test_bills_agree_to_the_stated_loss(replicas, on_loop, tmp_path):
         for group in ("pool", "steady_proxy", "impatient"):
             eventually(lambda: site.bill(group), (money(provider.bill(group)), money(0)))  # noqa: B023
         for group in doomed:
-            exact, _ = site.bill(group)
+            exact, estimated = site.bill(group)
             delivered = float(sum(each.cost for each in site.answers(group)))
             assert delivered - STATED_LOSS <= exact <= float(provider.bill(group)) + 1e-6, group
+            dearest = float(max(each.cost for each in site.answers(group)))
+            assert estimated <= billed_worker.LANES * dearest + STATED_LOSS, "only running calls"
         total = manager.analyze_cost(quota="team").total
         assert manager.get_quota_usage("team").budgets[0].spent == money(total)
