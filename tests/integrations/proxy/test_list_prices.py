@@ -248,7 +248,9 @@ def test_a_refusal_names_a_token_limit_that_fits(team, provider, listed):
     assert team.call("/v1/messages", body | {"max_tokens": fitting}).status == 200
 
 
-def test_an_abandoned_call_is_billed_by_its_duration(team, manager, provider, listed):
+def test_an_abandoned_keyless_call_is_billed_by_its_duration(team, manager, provider, listed):
+    provider.key = ""
+    team.serve()
     listed("anthropic")
     provider.script = lambda: provider.resume.wait() and None
     connection = team.send("/v1/messages", {"model": "claude-opus-4-6", "max_tokens": 64_000})

@@ -134,7 +134,11 @@ def test_an_abandoned_stream_is_cancelled_upstream_and_settled(leaves, team, pro
     team.expect_cost(0, estimated=6 * 3e-6 + 10 * 15e-6)
 
 
-def test_a_disconnect_costs_at_most_the_estimate(team, provider, monkeypatch):
+def test_a_disconnect_from_a_keyless_upstream_costs_at_most_the_estimate(
+    team, provider, monkeypatch
+):
+    provider.key = ""
+    team.serve()
     monkeypatch.setattr("raftalloc.integrations.llm.call.TOKENS_PER_SECOND", 10**9)
     provider.script = lambda: provider.resume.wait() and None
     connection = team.send(body=PROMPT | {"n": 3})
