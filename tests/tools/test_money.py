@@ -12,6 +12,7 @@ from tools.money.ledger import DAY_MS, HOUR_MS, NEVER, Booking, Job, Ledger, per
 from tools.money.prices import Edit, Price, PriceList
 from tools.money.routes import find_undrawn
 from tools.money.rpcs import STEPS, WITHOUT_EFFECT, find_unsent, list_writes
+from tools.money.steps import periods, prices, quotas, work
 from tools.money.workload import run_seed
 
 HEAVY_SEEDS = [pytest.param(seed, marks=pytest.mark.heavy) for seed in range(3, 40)]
@@ -21,17 +22,34 @@ HEAVY_SEEDS = [pytest.param(seed, marks=pytest.mark.heavy) for seed in range(3, 
 def test_money_equals_the_ledger(seed):
     counts = run_seed(seed)
     assert counts["job"]
-    assert counts["growth"]
+    assert counts["Throttle/Acquire"]
 
 
 @pytest.mark.heavy
-def test_every_write_rpc_and_every_route_to_the_prices_is_drawn():
+@pytest.mark.timeout(900)
+def test_the_step_of_each_write_rpc_gets_it_accepted():
     counts = Counter()
-    for seed in range(40):
-        counts += run_seed(seed)
-        if not (missing := find_unsent(counts) + find_undrawn(counts)):
-            break
-    assert missing == []
+    for seed in range(10):
+        if unsent := find_unsent(counts):
+            # Some steps need work, a budget or a closed node to act on.
+            first = ["Allocator/Allocate", "Quotas/ApplyQuotas", "Fleet/Cordon"] * bool(seed)
+            counts += run_seed(seed, steps=[STEPS[name][0] for name in (*first, *unsent * 2)])
+    assert find_unsent(counts) == []
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(900)
+def test_every_route_to_the_prices_is_drawn():
+    counts = Counter()
+    for seed in range(20):
+        if find_undrawn(counts):
+            counts += run_seed(seed, steps=[prices.edit] * 16)
+    assert find_undrawn(counts) == []
+
+
+def test_growth_of_a_budget_is_compared_with_its_bill():
+    steps = [quotas.add_budget, work.allocate, periods.pass_time] * 5
+    assert run_seed(0, steps=steps)["growth"]
 
 
 def test_each_write_rpc_has_a_step_or_a_reason_why_it_cannot_affect_money():

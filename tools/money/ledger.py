@@ -58,6 +58,7 @@ class Job(NamedTuple):
     """A live allocation, and the quota that pays for it.
 
     `ends_ms` is `NEVER` without a duration, `replaces` is 0 outside a migration, and only a draw has a `reservation`.
+    An end that a reservation imposes stops the charge in an outage too, but commits nothing.
     """
 
     agent_type: str
@@ -66,6 +67,7 @@ class Job(NamedTuple):
     ends_ms: int
     replaces: int
     reservation: int = 0
+    is_end_imposed: bool = False
 
 
 class Booking(NamedTuple):
@@ -342,7 +344,8 @@ class Ledger:
             booking = self.bookings.get(job.reservation)
             reserved = dict(booking.capacity.resources) if booking else {}
             resources = tuple(each for each in job.resources if each[0] not in reserved)
-            plans[number] = Plan(job._replace(resources=resources))
+            if not job.is_end_imposed:
+                plans[number] = Plan(job._replace(resources=resources))
         return {number: plan for number, plan in plans.items() if plan.job.ends_ms != NEVER}
 
     def find_overspending(self, before: Mapping[int, Plan]) -> Iterator[tuple[Budget, Fraction]]:

@@ -289,10 +289,11 @@ class _Draft:
             return
         now_ms = self._now_ms
         stored = self.entries.values()
-        if WHOLE_LIST.key in self.current(now_ms) or any(
+        has_list = WHOLE_LIST.key in self.current(now_ms) or any(
             each.name == LIST and each.effective_ms > now_ms and each.amount is not None
             for each in stored
-        ):
+        )
+        if has_list and mode != "command":
             given = (each for each in given if each != WHOLE_LIST)
         given = list(given)
         repeated = {(each.slot, each.amount) for each in stored if mode != "command"}

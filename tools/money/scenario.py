@@ -151,14 +151,14 @@ class Scenario:
             found = (await self.replica.call("Reservations/Get", lookup)).reservation
             reservation_id = found.template_id
         booking = self.ledger.bookings.get(reservation_id)
-        has_end = allocation.ends_ms and not allocation.end_imposed
         return Job(
             booking.capacity.agent_type if booking else allocation.agent_type,
             self.classes.get(allocation.node_id, ""),  # `Rebind` can leave work unplaced.
             tuple(sorted(allocation.resources.items())),
-            allocation.ends_ms if has_end else NEVER,
+            allocation.ends_ms or NEVER,
             allocation.replaces_id,
             reservation_id,
+            allocation.end_imposed,
         )
 
     # Time

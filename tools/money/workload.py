@@ -11,7 +11,9 @@ from tools.money.steps import calls, fleet, periods, prices, quotas, reservation
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
+
+    from tools.money.rpcs import Step
 
 STEP_COUNT = 60
 OTHER_STEPS = {
@@ -29,21 +31,23 @@ OTHER_STEPS = {
 """The weights of the steps that stand for no RPC of their own."""
 
 
-def run_seed(seed: int, trace: Callable[[str], None] = lambda _line: None) -> Counter[str]:
-    """Run a seed, and return how often each thing happened. Raises `Mismatch`."""
+def run_seed(
+    seed: int, trace: Callable[[str], None] = lambda _line: None, steps: Sequence[Step] = ()
+) -> Counter[str]:
+    """Run some steps, or else random ones, and return how often each thing happened. Raises `Mismatch`."""
     with TemporaryDirectory(prefix="raftalloc-money-") as directory:
         scenario = Scenario(seed, directory, trace)
-        asyncio.run(_run(scenario))
+        asyncio.run(_run(scenario, steps))
     return scenario.counts
 
 
-async def _run(scenario: Scenario) -> None:
+async def _run(scenario: Scenario, steps: Sequence[Step]) -> None:
     rng, checks = scenario.rng, scenario.checks
-    steps, weights = zip(*list_steps(), *OTHER_STEPS.items(), strict=True)
+    choices, weights = zip(*list_steps(), *OTHER_STEPS.items(), strict=True)
     await scenario.replica.open()
     try:
         await _set_up(scenario)
-        for step in rng.choices(steps, weights, k=STEP_COUNT):
+        for step in steps or rng.choices(choices, weights, k=STEP_COUNT):
             await step(scenario)
             await checks.budgets()
         await checks.usage_report(1, 0)

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
 from tools.money.ledger import HOUR_MS, ROLLING, UNIT
-from tools.money.scenario import AGENT_TYPES, LATE_QUOTAS, Reservation
+from tools.money.scenario import AGENT_TYPES, Reservation
 from tools.money.steps import periods, quotas
 from tools.money.steps.work import PRIORITIES, pick_resources
 
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from tools.money.scenario import Scenario
 
 TRIGGER = "incident"
+BOOKER = "booker"
 
 
 def _pick_duration_ms(scenario: Scenario) -> int:
@@ -104,14 +105,15 @@ async def compete_for_a_later_period(scenario: Scenario) -> None:
 
 
 async def move_quota_with_a_window(scenario: Scenario) -> None:
-    """Move a quota, which often has no allocations, while its reservation is open."""
-    rng = scenario.rng
-    name, parents = rng.choice(LATE_QUOTAS), rng.sample(("root", "org", "speech"), 2)
-    await quotas.set_parent(scenario, name, parents[0])
+    """Move a quota without allocations into or out of a budget, while its reservation is open."""
+    budgeted = [each.quota for each in scenario.ledger.budgets if each.quota != "root"]
+    parents = ["root", scenario.rng.choice(budgeted or ["org"])]
+    scenario.rng.shuffle(parents)
+    await quotas.set_parent(scenario, BOOKER, parents[0])
     request = _pick_request(scenario)
-    request.agent_type, request.earliest, request.duration_ms = name, True, HOUR_MS
+    request.agent_type, request.earliest, request.duration_ms = BOOKER, True, HOUR_MS
     await scenario.submit("Reservations/Reserve", request)
-    await quotas.set_parent(scenario, name, parents[1])
+    await quotas.set_parent(scenario, BOOKER, parents[1])
     await periods.pass_time(scenario)
 
 
