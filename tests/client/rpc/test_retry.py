@@ -11,6 +11,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.sessions import WINDOW
+from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import (
     Compacted,
     Forbidden,
@@ -159,15 +160,22 @@ def test_silent_replica_is_skipped_after_the_attempt_timeout(run: Run, replicas:
 
 @pytest.mark.slow
 def test_timeout_reports_whether_the_call_may_have_been_applied(
-    run: Run, replicas: Any, fail: Callable[..., Any]
+    run: Run, replicas: Any, fail: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    async def retry_once(_caller: Caller, count: int, deadline: float) -> None:
+        """An attempt that the deadline cuts off has an unknown outcome, so start none near it."""
+        if count:
+            await asyncio.sleep(deadline - loop_time() + 0.1)
+
+    monkeypatch.setattr(Caller, "backoff", retry_once)
+
     async def scenario() -> None:
         errors: list[Exception] = [NoLeader("none")]
 
         async def broken(request: Any, context: Any) -> None:
             await fail(context, errors[0])
 
-        async with replicas(1) as cluster, Client(addresses(cluster), timeout=0.3) as client:
+        async with replicas(1) as cluster, Client(addresses(cluster), timeout=2) as client:
             cluster[0].handlers[ALLOCATE] = broken
             cluster[0].handlers["Usage/Utilization"] = broken
             with pytest.raises(Unavailable, match=r"after .* attempts; last error: .*none"):

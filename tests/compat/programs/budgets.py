@@ -20,6 +20,7 @@ def new_budget_counts_earlier_spending(manager):
     manager.set_quota("research")
     use_tokens(manager, input_tokens=1_000_000)
     manager.set_quota("research", budgets={"cost": "50/month"})
+    poll(lambda: not manager.get_quota_usage("research").budgets[0].is_incomplete)
     return spent(manager)
 
 
