@@ -100,7 +100,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rotation",
         type=int,
         metavar="TURN",
-        help="of the heavy tests, run only this turn's tenth",
+        help="of the heavy tests, run only this turn's twentieth",
     )
     parser.addoption("--costs", type=int, metavar="N", help="list the N costliest files and tests")
 

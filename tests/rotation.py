@@ -2,7 +2,7 @@
 
 import zlib
 
-SHARES = 10
+SHARES = 20
 
 
 def is_due(test_id, turn):

@@ -1,4 +1,4 @@
-"""Ten consecutive turns of the rotation run each heavy test once."""
+"""Twenty consecutive turns of the rotation run each heavy test once."""
 
 import subprocess
 import sys
