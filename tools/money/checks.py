@@ -38,7 +38,7 @@ class Bills(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """What a budget had spent, when it next renews, and its quota's recent bill."""
+    """A budget's spending and next renewal, and its quota's recent bill."""
 
     spent: Fraction
     renews_ms: int

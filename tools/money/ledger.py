@@ -80,7 +80,7 @@ class Booking(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a job or a booking will be charged for, and from when."""
+    """The future charge of a job or a booking, and its start time."""
 
     job: Job
     start_ms: int = 0

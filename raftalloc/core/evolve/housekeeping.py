@@ -32,6 +32,7 @@ def shrink_tables(state: State, previous_ms: int) -> None:
     are_large = state.caches.selector_characters > CACHED_SELECTOR_CHARACTERS_MAX
     if are_large or _begins_period(state, previous_ms, CACHE_LIFETIME_MS):
         _drop_request_caches(state)
+        state.budgets.deadlines.drop_stale()
 
 
 def _begins_period(state: State, previous_ms: int, period_ms: int) -> bool:

@@ -102,7 +102,7 @@ class Deadlines:
         self._allocations = allocations
         # Heap entries outside `PASSIVE_TIMERS`, including stale ones.
         self._clock_sensitive_count = 0
-        self._compacted_size = 0  # The heap's size after the last `compact`.
+        self._compacted_size = 0  # The heap's size after the last `drop_stale`.
 
     def push(self, at_ms: int, timer_type: int, subject: int | str) -> None:
         """Schedule a timer, unless `at_ms` is 0."""
@@ -116,8 +116,10 @@ class Deadlines:
         `first` discards only the entries ahead of the earliest valid timer. The rest could stay
         until their deadlines, which can be years away.
         """
-        if len(self._heap) <= 2 * self._compacted_size + 64:  # The 64 spares small heaps.
-            return
+        if len(self._heap) > 2 * self._compacted_size + 64:  # The 64 spares small heaps.
+            self.drop_stale()
+
+    def drop_stale(self) -> None:
         current = cache(self._current)  # A busy subject has many stale entries.
         valid = dict.fromkeys(
             (at_ms, timer_type, subject)
