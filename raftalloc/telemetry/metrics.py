@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Concatenate, Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
+from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.exposition import generate_latest
 from prometheus_client.metrics_core import Metric
@@ -37,6 +37,7 @@ from raftalloc.core.model.throttling.throttle_events import (
     RateLimitDeleted,
 )
 from raftalloc.telemetry.gauge_tables import LabelLimit
+from raftalloc.telemetry.histograms import LoopHistogram
 from raftalloc.telemetry.observers import ObserverGuard, reraise
 
 if TYPE_CHECKING:
@@ -636,7 +637,7 @@ class Metrics:
     @_guarded
     def record_commit(self, seconds: float) -> None:
         """Record the latency of an entry that this replica proposed."""
-        self._commit_seconds.observe(seconds)
+        self._commit_seconds.labels().observe(seconds)
 
     @_guarded
     def record_transport_failure(self, kind: str, reason: str) -> None:
@@ -646,7 +647,7 @@ class Metrics:
     @_guarded
     def record_wal_sync(self, seconds: float) -> None:
         """Record the duration of a WAL write and sync."""
-        self._journal_seconds.observe(seconds)
+        self._journal_seconds.labels().observe(seconds)
 
     @_guarded
     def record_store_operation(self, operation: str, seconds: float) -> None:
@@ -656,14 +657,14 @@ class Metrics:
     @_guarded
     def record_estimate_error(self, error_ms: int) -> None:
         """Record a request's actual start minus its estimated start."""
-        self._estimates["early" if error_ms < 0 else "late"].observe(abs(error_ms) / 1000)
+        self._estimates["early" if error_ms < 0 else "late"].labels().observe(abs(error_ms) / 1000)
 
     @_guarded
     def record_entry(
         self, commands: int, records: Sequence[EventRecord], outcomes: Sequence[Outcome] = ()
     ) -> None:
         """Count the commands and events of an applied entry."""
-        self._entry_commands.observe(commands)
+        self._entry_commands.labels().observe(commands)
         if isinstance(outcomes, Outcomes):
             self._fast_path.inc(len(outcomes) - outcomes.slow_path_count)
         counts = count_types(records)
@@ -706,7 +707,7 @@ class Metrics:
         if isinstance(event, RateDrawn) and (event.rate_limited or event.fresh):
             series(self._rate_refused, event.name).inc(event.rate_limited)
 
-    def _estimate_histogram(self, direction: str) -> Histogram:
+    def _estimate_histogram(self, direction: str) -> LoopHistogram:
         side = {"early": "before", "late": "after"}[direction]
         help_text = (
             f"Estimation error for requests that started {side} their estimated start time. "
@@ -722,8 +723,10 @@ class Metrics:
 
     def _histogram(
         self, name: str, help_text: str, buckets: Sequence[float], *labels: str
-    ) -> Histogram:
-        return Histogram(name, help_text, labels, buckets=buckets, registry=self._registry)
+    ) -> LoopHistogram:
+        histogram = LoopHistogram(name, help_text, buckets, labels)
+        self._registry.register(histogram)
+        return histogram
 
 
 class _Gauges(Collector):

@@ -3,7 +3,6 @@
 from contextlib import aclosing, asynccontextmanager
 
 import pytest
-from prometheus_client import Histogram
 
 from raftalloc import Client, RaftallocError
 from raftalloc.api.v1.fleet_pb2 import ListNodesRequest, RegisterNodeRequest
@@ -13,11 +12,12 @@ from raftalloc.service.peers.divergence import DivergenceDetector
 from raftalloc.service.reads.estimates import LiveEstimator
 from raftalloc.service.reads.past_states import PastStates
 from raftalloc.service.watch.subscriptions import SubscriptionIndex
+from raftalloc.telemetry.histograms import Series
 from raftalloc.telemetry.observers import ObserverGuard
 from tests.telemetry.scrapes import values
 
 FAULTS = [
-    ("metrics", Histogram, "observe"),
+    ("metrics", Series, "observe"),
     ("metrics", RunningReplica, "sample"),
     ("watch", SubscriptionIndex, "publish"),
     ("estimates", LiveEstimator, "_on_applied"),
