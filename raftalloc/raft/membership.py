@@ -77,7 +77,7 @@ def find_member(members: Configuration, replica_id: str) -> RaftMember | None:
 
 def voter_ids(members: Configuration) -> frozenset[str]:
     """Return the ids of the voting members."""
-    return frozenset(member.replica_id for member in members if member.is_voter)
+    return frozenset({member.replica_id for member in members if member.is_voter})
 
 
 def parse_address(text: str) -> tuple[str, int]:

@@ -70,6 +70,11 @@ class Driver:
         """The longest time until the next tick."""
         return self._timer_at - self._clock.monotonic()
 
+    @property
+    def is_tick_due(self) -> bool:
+        """Whether a tick is queued or its timer has expired, as after a stall."""
+        return self._is_tick_queued or self.seconds_until_tick <= 0
+
     def tick_now(self) -> None:
         """Tick immediately unless a tick is already queued. Do not call from within a tick."""
         if self._running and not self._is_tick_queued:

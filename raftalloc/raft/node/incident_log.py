@@ -98,7 +98,7 @@ class IncidentLog:
             self._mark_lost(replica_id, peer, self._clock.monotonic())
 
     def observe_peers(self, peer_ids: Collection[str], connected: Collection[str]) -> None:
-        """Log the losses and returns that are due. Call it on every tick."""
+        """Log the losses and returns that are due. Call it regularly."""
         now = self._clock.monotonic()
         self._connected = connected
         self._peers = {name: self._peers.get(name) or _Peer(now) for name in peer_ids}

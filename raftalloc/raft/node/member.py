@@ -146,6 +146,8 @@ class RaftNode:
         self.incidents = IncidentLog(replica_id, clock)
         self._announced = ""
         self._led_term = 0
+        self._standing: tuple[object, ...] = ()
+        """The role, term, leader and readiness at the last review."""
         self._was_raft_leader = False
         self._was_ready_leader = False
         self._active_transfer: object | None = None
@@ -192,10 +194,21 @@ class RaftNode:
         self._pending[future] = None
         try:
             core.applier.propose(entry, partial(resolve_future, future))
-            self.driver.schedule_tick()
+            self._append_proposals(core)
             return await future
         finally:
             self._pending.pop(future, None)
+
+    def _append_proposals(self, core: RaftCore) -> None:
+        """Append at once if the log is idle. Otherwise the next tick appends all that have arrived."""
+        # A tick that is due goes first, because it may find that this replica no longer leads.
+        if not (core.journal.is_writing or self.driver.is_tick_due):
+            try:
+                core.append_proposals()
+            except Exception as error:  # noqa: BLE001 - stops the node, as it would in a tick
+                self.fail(error)
+        if core.raft.queued_proposals:
+            self.driver.schedule_tick()
 
     async def read_index(self) -> int:
         """Return an applied index that covers all writes acknowledged before this call.
@@ -515,9 +528,21 @@ class RaftNode:
             return TICK_SECONDS
         if was_stalled:
             core.extend_timeouts()
-        if core.raft.connected != self._connected:
+        raft = core.raft
+        have_connections_changed = raft.connected != self._connected
+        if have_connections_changed:
             self._on_connections_changed(core)
-        core.tick()
+        was_upkeep_due = core.tick()
+        standing = raft.role, raft.term, raft.leader, raft.is_ready_leader
+        if was_upkeep_due or have_connections_changed or standing != self._standing:
+            self._standing = standing
+            self._review_standing(core)
+        if core.has_pending_work:
+            return 0.0 if self._was_raft_leader else CATCH_UP_PAUSE_SECONDS
+        return core.seconds_until_due
+
+    def _review_standing(self, core: RaftCore) -> None:
+        """Act on changes of leadership and connections, and do the periodic work around Raft."""
         self._gossip(core)
         self._log_incidents(core)
         if core.successors.should_yield_to_faster_disks():
@@ -535,9 +560,6 @@ class RaftNode:
         self._was_ready_leader = core.raft.is_ready_leader
         if self._was_ready_leader and not was_leader:
             self.on_leader_ready()
-        if core.has_pending_work:
-            return 0.0 if self._was_raft_leader else CATCH_UP_PAUSE_SECONDS
-        return core.seconds_until_due
 
     def _log_incidents(self, core: RaftCore) -> None:
         self.incidents.observe_peers(core.configurations.peers, core.raft.connected)

@@ -330,7 +330,7 @@ class Adapter:
     # Proposals and applying
 
     def propose(self, entry: bytes, subscriber: Subscriber) -> None:
-        """Queue a proposal for the next tick."""
+        """Queue a proposal for `flush_proposals` or the next tick."""
         self._library._applyCommand(entry, subscriber, REGULAR)
         self.queued_proposals = min(self.queued_proposals + 1, PROPOSALS_MAX)
 

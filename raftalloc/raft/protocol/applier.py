@@ -100,7 +100,7 @@ class Applier:
     # Proposals
 
     def propose(self, entry: bytes, callback: ResultCallback) -> None:
-        """Queue a proposal for the next tick. `callback` receives its result, or an error."""
+        """Queue a proposal. `callback` receives its result, or an error."""
         self._raft.propose(entry, partial(self._report, callback))
 
     def subscribe(self, index: int, callback: ResultCallback) -> None:

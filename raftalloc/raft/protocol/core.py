@@ -186,6 +186,11 @@ class RaftCore:
         self.raft.election_deadline = 0
         self._host.driver.schedule_tick()
 
+    def append_proposals(self) -> None:
+        """Append and send the queued proposals, and start their WAL sync."""
+        self.raft.flush_proposals()
+        self.journal.sync()
+
     def propose_conf_change(
         self, change: Callable[[Configuration], Configuration], callback: ResultCallback
     ) -> int:
@@ -274,8 +279,8 @@ class RaftCore:
 
     # Ticks
 
-    def tick(self) -> None:
-        """Perform the work that is due and start a WAL sync, without blocking."""
+    def tick(self) -> bool:
+        """Perform the work that is due and start a WAL sync. Return whether upkeep was due."""
         raft = self.raft
         reads = self.reads
         now = raft.now()
@@ -284,7 +289,8 @@ class RaftCore:
             self._upkeep_at = now + UPKEEP_SECONDS
             self.bootstrap.send_greetings()
             self.snapshot_sender.expire_transfers()
-        self.election.probe_leader(now)
+        if not raft.is_leader:
+            self.election.probe_leader(now)
         raft.tick()
         if is_upkeep_due and raft.is_leader:
             self._review_leadership()
@@ -293,6 +299,7 @@ class RaftCore:
                 self.replicator.broadcast()
             reads.complete()
         self.journal.sync()
+        return is_upkeep_due
 
     def _review_leadership(self) -> None:
         self.election.check_disk_progress()

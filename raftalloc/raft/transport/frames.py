@@ -59,7 +59,8 @@ class Encoder:
         entries = message.get("entries")
         if entries is None:
             return [self.encode_frame(message)]
-        header = {name: value for name, value in message.items() if name != "entries"}
+        header = message.copy()
+        del header["entries"]
         if not self._is_cached(header, entries):
             self._last_frames = [
                 self._encode_entries(header, part) for part in _split_entries(entries)

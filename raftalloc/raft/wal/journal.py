@@ -310,7 +310,7 @@ class Journal:
             records.append((COMMIT, self._state.commit, 0, b""))
         self._commit_written = self._state.commit
         self._writing = write = self._writer.plan(records, self._state)
-        if any(record[0] == BASE for record in records):
+        if BASE in [record[0] for record in records]:
             write.obsolete_segments = self._writer.drop_below(self._state.base)
         self._writing_sequence = self._change_sequence
         self._writing_index = self.last_index

@@ -66,7 +66,7 @@ class BatchWrite:
             raise
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _HeaderState:
     """The log's state after the previous batch, for the next segment header."""
 

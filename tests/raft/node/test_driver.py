@@ -89,6 +89,19 @@ def test_requests_in_one_iteration_share_a_tick():
     assert len(ticks) == 1
 
 
+def test_a_tick_is_due_while_it_is_queued_or_its_timer_has_expired():
+    clock = FakeClock()
+    driver = build_driver(clock, [])
+    driver.start()
+    clock.run_iteration()
+    driver.schedule_tick()
+    assert driver.is_tick_due
+    clock.advance(TICK_SECONDS / 2)
+    assert not driver.is_tick_due
+    clock.now += TICK_SECONDS
+    assert driver.is_tick_due
+
+
 def test_tick_now_is_immediate_unless_a_tick_is_queued():
     clock = FakeClock()
     ticks: list[bool] = []

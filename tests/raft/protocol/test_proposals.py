@@ -1,4 +1,4 @@
-"""Proposals are batched per tick, and each gets exactly one outcome."""
+"""Proposals that wait for a tick are batched, and each gets exactly one outcome."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any
@@ -64,7 +64,7 @@ def test_excess_proposals_are_rejected_as_overloaded(
         cluster = SimulatedCluster(tmp_path, 3)
         await cluster.start()
         leader = await cluster.leader()
-        proposals = [asyncio.ensure_future(leader.propose(b"%d" % number)) for number in range(3)]
+        proposals = [asyncio.ensure_future(leader.propose(b"%d" % number)) for number in range(4)]
         results = await asyncio.gather(*proposals, return_exceptions=True)
         follower = next(each for each in cluster.replicas.values() if each is not leader)
         with pytest.raises(NotLeader):
@@ -73,6 +73,48 @@ def test_excess_proposals_are_rejected_as_overloaded(
         await cluster.stop()
         return results
 
-    first, second, third = run_virtual(scenario())
-    assert second[1] == first[1] + 1
-    assert isinstance(third, Overloaded)
+    # The first is appended at once, and the others queue for a tick.
+    first, second, third, fourth = run_virtual(scenario())
+    assert (second[1], third[1]) == (first[1] + 1, first[1] + 2)
+    assert isinstance(fourth, Overloaded)
+
+
+@pytest.mark.parametrize("is_tick_due", [False, True])
+def test_an_idle_leader_appends_at_once_unless_a_tick_is_due(
+    tmp_path: Path, run_virtual: Run, is_tick_due: bool
+) -> None:
+    async def scenario() -> None:
+        cluster = SimulatedCluster(tmp_path, 3)
+        await cluster.start()
+        leader = await cluster.leader()
+        journal = leader._core.journal
+        while journal.is_writing or leader.driver.is_tick_due:
+            await asyncio.sleep(0.001)
+        before = journal.last_index
+        if is_tick_due:
+            leader.driver.schedule_tick()
+        proposal = asyncio.create_task(leader.propose(b"x"), eager_start=True)
+        assert journal.last_index == (before if is_tick_due else before + 1)
+        assert (await proposal)[1] == before + 1
+        await cluster.stop()
+
+    run_virtual(scenario())
+
+
+def test_a_deposed_leader_fails_its_proposals_without_waiting_for_upkeep(
+    tmp_path: Path, run_virtual: Run
+) -> None:
+    async def scenario() -> None:
+        cluster = SimulatedCluster(tmp_path, 3)
+        await cluster.start()
+        leader = await cluster.leader()
+        proposal = asyncio.create_task(leader.propose(b"x"), eager_start=True)
+        leader._tick(False)  # The next upkeep is now some time away.
+        leader._core.raft.observe_term(leader.term + 1)
+        leader._tick(False)
+        assert all(future.done() for future in leader._pending)
+        with pytest.raises(OutcomeUnknown):
+            await proposal
+        await cluster.stop()
+
+    run_virtual(scenario())
