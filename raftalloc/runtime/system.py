@@ -63,9 +63,7 @@ _running_children: Final[dict[int, subprocess.Popen[Any]]] = {}
 class SystemClock:
     """System clocks and timers of the running event loop."""
 
-    def monotonic(self) -> float:
-        """Return monotonic time in seconds."""
-        return time.monotonic()  # noqa: TID251 - this implements the clock port
+    monotonic = staticmethod(time.monotonic)  # noqa: TID251 - this implements the clock port
 
     def wall_ms(self) -> int:
         """Return milliseconds since the Unix epoch."""

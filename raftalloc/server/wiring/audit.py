@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from raftalloc.audit.archive import Archive, owner_name
 from raftalloc.audit.checkpoints import Issuer
 from raftalloc.audit.revocation_files import RevocationFiles
+from raftalloc.core.model.events import Refused
 from raftalloc.runtime.system import SystemClock
 from raftalloc.server.transport.call_audit import CallAuditor
 from raftalloc.server.wiring.revocation_recorder import RevocationRecorder
@@ -93,7 +94,7 @@ def open_audit(
         clock=cluster_clock,
         metrics=metrics,
     )
-    engine.observe("audit", auditor.count_ownership_denials)
+    engine.observe("audit", auditor.count_ownership_denials, Refused)
     consensus.hooks = replace(consensus.hooks, on_membership_change=auditor.record_promotions)
     source = BlockSource(engine.history, archive, owner_name(config.cluster_id, context.replica_id))
     trail = AuditTrail(engine=engine, source=source, issuer=issuer, clock=clock)

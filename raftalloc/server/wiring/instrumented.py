@@ -73,8 +73,11 @@ class InstrumentedStore:
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         started = self._clock.monotonic()
-        with self._stalls.watch("event store"):
+        write = self._stalls.begin("event store")
+        try:
             await self._inner.append(index, block, keys)
+        finally:
+            self._stalls.end(write)
         self._metrics.record_store_operation("append", self._clock.monotonic() - started)
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:

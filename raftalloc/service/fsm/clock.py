@@ -160,4 +160,5 @@ class ClusterClock:
         if self._base_monotonic is None:
             return 0
         elapsed_ms = (monotonic - self._base_monotonic) * 1000
-        return self._base_ms + elapsed_ms - min(self._slew_ms, elapsed_ms * SLEW_RATE)
+        slewed_ms = min(self._slew_ms, elapsed_ms * SLEW_RATE) if self._slew_ms else 0
+        return self._base_ms + elapsed_ms - slewed_ms

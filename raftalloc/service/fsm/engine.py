@@ -28,7 +28,7 @@ import numpy as np
 from raftalloc.base.frozen import fast_init
 from raftalloc.core import machine, work
 from raftalloc.core.codec import entries
-from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
+from raftalloc.core.encoding.results import EventColumns, OutcomeColumns, Outcomes, count_types
 from raftalloc.core.model.cluster.recovery import SchedulingPaused
 from raftalloc.core.model.commands import Renew, Resize
 from raftalloc.core.model.events import EntrySkipped, EventRecord
@@ -48,10 +48,11 @@ from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.observers import ObserverGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Container, Sequence, Set
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
+    from raftalloc.core.model.events import Event
     from raftalloc.core.model.records import Outcome
     from raftalloc.runtime.ports import Clock, EventStore, RaftSnapshot, Timer
     from raftalloc.service.fsm.retention import Retention
@@ -174,7 +175,7 @@ class Engine:
         self._queue_bytes = 0
         self._queued = asyncio.Event()
         self._progress = asyncio.Event()
-        self._subscribers: list[Callable[[AppliedEntry], None]] = []
+        self._subscribers: list[tuple[Callable[[AppliedEntry], None], Set[type[Event]]]] = []
         self._install_subscribers: list[Callable[[], None]] = []
         self._drainer: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
@@ -342,8 +343,10 @@ class Engine:
         )
         if (applied.index >= self._snapshot_due_index or replay_too_slow) and self.snapshot_fits():
             self._queue_snapshot()
-        for subscriber in self._subscribers:
-            subscriber(applied)
+        present = _event_types(applied.events)
+        for subscriber, wanted in self._subscribers:
+            if not wanted or wanted & present:
+                subscriber(applied)
         return applied
 
     def encode_applied(self) -> None:
@@ -395,18 +398,24 @@ class Engine:
         """Call `callback` when each entry is encoded. The state may have advanced by then."""
         self._late_observers.append(callback)
 
-    def observe(self, name: str, callback: Callable[[AppliedEntry], None]) -> Callable[[], None]:
+    def observe(
+        self, name: str, callback: Callable[[AppliedEntry], None], *event_types: type[Event]
+    ) -> Callable[[], None]:
         """Subscribe an observer. Its errors go to `guard` under `name`, and it stays subscribed."""
-        return self.subscribe(self.guard.wrap(name, callback))
+        return self.subscribe(self.guard.wrap(name, callback), *event_types)
 
-    def subscribe(self, callback: Callable[[AppliedEntry], None]) -> Callable[[], None]:
+    def subscribe(
+        self, callback: Callable[[AppliedEntry], None], *event_types: type[Event]
+    ) -> Callable[[], None]:
         """Call `callback` synchronously after each entry, and return a function that unsubscribes.
 
+        With `event_types`, it is called only for entries that have such an event.
         An exception stops the replica. Use `observe` unless correctness depends on the callback, as it does for
         timers and divergence checks.
         """
-        self._subscribers.append(callback)
-        return lambda: self._subscribers.remove(callback)
+        subscription = callback, frozenset(event_types)
+        self._subscribers.append(subscription)
+        return lambda: self._subscribers.remove(subscription)
 
     def on_snapshot_install(self, callback: Callable[[], None]) -> None:
         """Register a callback for when a peer's snapshot replaces the state, bypassing entries."""
@@ -447,8 +456,9 @@ class Engine:
 
     async def wait_for_capacity(self) -> None:
         """Wait until the write backlog is within its limits. Raises `ReplicaFailed`."""
-        if not self.has_capacity:
-            await self.gate.run(self._encode_now)
+        if self.has_capacity:
+            return
+        await self.gate.run(self._encode_now)
         while not self.has_capacity:
             await self._wait_for_progress()
 
@@ -601,7 +611,7 @@ class Engine:
 
     def _notify_progress(self) -> None:
         self._progress.set()
-        self._progress = asyncio.Event()
+        self._progress.clear()
 
     async def _wait_for_progress(self) -> None:
         self._raise_if_failed()
@@ -625,6 +635,12 @@ class Engine:
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise ReplicaFailed(f"the replica has stopped: {self._failure}") from self._failure
+
+
+def _event_types(events: Sequence[EventRecord]) -> set[type[Event]]:
+    if isinstance(events, EventColumns):
+        return set(count_types(events))
+    return {type(record.event) for record in events}
 
 
 def affected_ids(command: Command, outcome: Outcome) -> range:

@@ -73,8 +73,8 @@ class ReplayCost:
             if isinstance(part, OutcomeColumns):
                 self._cost += (1 + len(part.rejections)) * SLOW_COMMAND_COST + int(part.count.sum())
             else:
-                granted = (outcome.count for outcome in part if outcome.status == GRANTED)
-                self.add_slow_path(len(part), sum(count - 1 for count in granted))
+                granted = [outcome.count for outcome in part if outcome.status == GRANTED]
+                self.add_slow_path(len(part), sum(granted) - len(granted))
 
     def add_slow_path(self, commands: int, members: int) -> None:
         """Add slow-path work. `members` counts the job array members after the first."""

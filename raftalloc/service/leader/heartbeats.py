@@ -50,6 +50,8 @@ if TYPE_CHECKING:
 _PAGE_SIZE: Final = 1000
 
 LOAD_STEP: Final = 50
+NODE_EVENTS: Final = (NodeRegistered, NodeRemoved, NodeStateChanged, NodeContactChanged)
+"""The events that `HeartbeatTracker` follows."""
 REPORT_TTL_MS: Final = 600_000
 NODE_INTERVAL_MS: Final = 30_000
 FLUSH_INTERVAL_SECONDS: Final = 10.0
@@ -81,9 +83,7 @@ class HeartbeatTracker:
 
     def apply_events(self, events: Iterable[EventRecord], now: float) -> None:
         """Track the node registrations, removals and state changes in an entry."""
-        for event in filter_by_type(
-            events, NodeRegistered, NodeRemoved, NodeStateChanged, NodeContactChanged
-        ):
+        for event in filter_by_type(events, *NODE_EVENTS):
             match event:
                 case NodeRegistered():
                     self._register(event, now)

@@ -1,6 +1,7 @@
 """The leader's background loop: establish leadership, fire timers and detect lost nodes."""
 
 import asyncio
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
@@ -14,7 +15,12 @@ from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed,
 from raftalloc.service import billing_zone, series
 from raftalloc.service.leader.card_reports import CardReports
 from raftalloc.service.leader.gpu_activity import CardReport, GpuActivity
-from raftalloc.service.leader.heartbeats import REPORT_TTL_MS, HeartbeatTracker, LoadReports
+from raftalloc.service.leader.heartbeats import (
+    NODE_EVENTS,
+    REPORT_TTL_MS,
+    HeartbeatTracker,
+    LoadReports,
+)
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -80,13 +86,14 @@ class Ticker:
         self._fleet_scanned_at = 0.0
         self._series_scanned_at = 0.0
         self._is_time_ahead = False
-        self._unsubscribe: Callable[[], None] = _noop
+        self._subscriptions = ExitStack()
         self._task: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Future[None] | None = None
 
     async def start(self) -> None:
         """Start the loop. The engine must have recovered."""
-        self._unsubscribe = self._engine.subscribe(self._on_applied)
+        self._subscriptions.callback(self._engine.subscribe(self._track_nodes, *NODE_EVENTS))
+        self._subscriptions.callback(self._engine.subscribe(self._on_applied))
         self._task = self._engine.gate.spawn(self._run, name="ticker")
 
     @property
@@ -164,8 +171,7 @@ class Ticker:
 
     async def close(self) -> None:
         """Stop proposing. Idempotent."""
-        self._unsubscribe()
-        self._unsubscribe = _noop
+        self._subscriptions.close()
         task = self._task
         self._task = None
         if task is not None:
@@ -184,10 +190,12 @@ class Ticker:
             self._gpus.restart(self._cluster_clock.now_ms())
         return True
 
-    def _on_applied(self, applied: AppliedEntry) -> None:
+    def _track_nodes(self, applied: AppliedEntry) -> None:
         if self._tracked_term:
             self._heartbeats.apply_events(applied.events, self._outages.serving_time())
-        if self._proposer.is_active_leader:
+
+    def _on_applied(self, _applied: AppliedEntry) -> None:
+        if self._wakeup is not None and self._proposer.is_active_leader:
             self.wake()
 
     async def _run(self) -> None:
@@ -236,18 +244,22 @@ class Ticker:
 
     async def _propose_due(self) -> None:
         """Propose the commands that are due. After a failure they become due again."""
+        state = self._engine.state
+        now_ms = self._cluster_clock.now_ms()
         if self._outages.has_long_stall:
-            self._gpus.restart(self._cluster_clock.now_ms())
+            self._gpus.restart(now_ms)
         commands = [
-            *self._due_ticks(),
-            *self._gpus.due_ends(self._engine.state, self._cluster_clock.now_ms()),
-            *self._rules.due_switches(self._engine.state),
-            *billing_zone.due_calendars(self._engine.state, self._cluster_clock.now_ms()),
+            *self._due_ticks(state, now_ms),
+            *self._gpus.due_ends(state, now_ms),
+            *self._rules.due_switches(state),
+            *billing_zone.due_calendars(state, now_ms),
             *self._scan_fleet(),
             *self._scan_series(),
-            *self._reports.pop_due(self._engine.state, self._clock.monotonic()),
+            *self._reports.pop_due(state, self._clock.monotonic()),
             *self._cards.pop_due(self._clock.monotonic()),
         ]
+        if not commands:
+            return
         size = self._proposer.commands_max
         if any(isinstance(each, ExtendSeries) for each in commands):
             size = min(size, self._proposer.bytes_max // series.COMMAND_BYTES_MAX or 1)
@@ -268,10 +280,8 @@ class Ticker:
                 offset_ms=offset_ms,
             )
 
-    def _due_ticks(self) -> list[Tick]:
-        state = self._engine.state
+    def _due_ticks(self, state: State, now_ms: int) -> list[Tick]:
         due_ms = machine.next_due_ms(state)
-        now_ms = self._cluster_clock.now_ms()
         # The proposer takes a step, or extends leases, before any command.
         if (
             self._cluster_clock.correct()
@@ -304,7 +314,3 @@ class Ticker:
         returned = self._heartbeats.returned_nodes(serving_time, self._timeout)
         marks: list[MarkLost | MarkReturned] = [*map(MarkLost, lost), *map(MarkReturned, returned)]
         return marks[:MARKS_MAX]
-
-
-def _noop() -> None:
-    """Stand in for the unsubscribe function while not subscribed."""

@@ -56,6 +56,8 @@ _OTHER_EVENTS: Final = (
     events.ProviderResumed,
     LeaderTook,
 )
+TURN_EVENTS: Final = (*_HOLD_EVENTS, *_STOP_EVENTS, *_OTHER_EVENTS)
+"""The events that may concern a sleeper."""
 
 Sleeper = tuple[str, str]
 """A provider's name and a holder."""
@@ -108,7 +110,7 @@ class Turns:
     def on_events(self, state: State, records: Iterable[EventRecord], now_ms: int) -> bool:
         """Take note of an applied entry, and return whether it may concern a sleeper."""
         is_relevant = False
-        for event in filter_by_type(records, *_HOLD_EVENTS, *_STOP_EVENTS, *_OTHER_EVENTS):
+        for event in filter_by_type(records, *TURN_EVENTS):
             is_relevant = True
             if isinstance(event, _HOLD_EVENTS):
                 sleeper = event.name, event.holder

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.errors import RaftallocError
-from raftalloc.service.leader.turns import ABSENT_MS, CHECK_MS, Sleeper, Turns
+from raftalloc.service.leader.turns import ABSENT_MS, CHECK_MS, TURN_EVENTS, Sleeper, Turns
 from raftalloc.service.timer_wheel import TimerWheel
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class WaitingRoom:
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
-        self._unsubscribe = engine.observe("rate_waiters", self._on_applied)
+        self._unsubscribe = engine.observe("rate_waiters", self._on_applied, *TURN_EVENTS)
 
     @property
     def is_open(self) -> bool:

@@ -216,7 +216,7 @@ class DivergenceDetector:
             self._second = second
             self._record_local((state.index, CHAIN), self._engine.chain[:DIGEST_BYTES])
         entries = self._content_entries
-        is_scheduled = any(scheduled <= second for scheduled in self._scheduled_seconds)
+        is_scheduled = min(self._scheduled_seconds, default=second + 1) <= second
         if is_scheduled:
             self._scheduled_seconds = {
                 scheduled for scheduled in self._scheduled_seconds if scheduled > second

@@ -107,6 +107,7 @@ class SkipCoordinator:
         self._held_since = 0.0
         self._logged_obstacle = ""
         self._peer_reports: dict[str, PauseReport | None] = {}
+        self._suspects = self._find_suspects()
         self._log: SkippingLog | None = None
         self._peer_marks: dict[int, dict[str, str]] = {}
         self._peer_applied: dict[str, range] = {}
@@ -143,6 +144,7 @@ class SkipCoordinator:
     def receive_pause_report(self, replica_id: str, report: PauseReport | None) -> None:
         """Record a peer's report. None means that its version has no recovery mode."""
         self._peer_reports[replica_id] = report
+        self._suspects = self._find_suspects()
 
     def first_index(self) -> int:
         """Return the first index of the local log. Earlier marks have been compacted away."""
@@ -223,7 +225,7 @@ class SkipCoordinator:
         log = self._log
         if log is None or index <= self._applied_index():
             return True
-        if index not in log.skips and not self._is_suspect(index):
+        if index not in log.skips and index not in self._suspects:
             self.blocked_index = 0  # A snapshot may have replaced the entry that was blocked.
             return True
         if index != self._held_index:
@@ -242,12 +244,12 @@ class SkipCoordinator:
     def _reports(self) -> list[PauseReport]:
         return [report for report in self._peer_reports.values() if report is not None]
 
-    def _is_suspect(self, index: int) -> bool:
-        """Return whether this replica failed on an entry, or any replica wants to pause at it."""
-        return index in (self._stopped_at, self._pause_at) or any(
-            index == report.requested or index in report.marked or index in report.completed
-            for report in self._reports()
-        )
+    def _find_suspects(self) -> set[int]:
+        """Return the entries on which this replica failed, or at which any replica wants to pause."""
+        suspects = {self._stopped_at, self._pause_at}
+        for report in self._reports():
+            suspects.update((report.requested, *report.marked, *report.completed))
+        return suspects
 
     def _should_request_pause(self, index: int, waited: float) -> bool:
         """Require a recorded failure, so that a mistyped index cannot discard a good entry."""

@@ -145,8 +145,10 @@ class RollupFollower:
         self._schedule()
 
     def _schedule(self) -> None:
+        if self._timer is not None:
+            return
         is_needed = self._engine.index >= START_INDEX or self._failing_since is not None
-        if self._timer is None and (is_needed or self.worker.is_running):
+        if is_needed or self.worker.is_running:
             seconds = POLL_SECONDS if self.worker.is_running else START_SECONDS
             self._timer = self._clock.call_later(seconds, self._wake.set)
 

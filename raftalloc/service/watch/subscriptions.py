@@ -155,6 +155,8 @@ class SubscriptionIndex:
 
     def publish(self, applied: AppliedEntry) -> None:
         """Deliver an entry's events to the matching subscriptions."""
+        if not any(self._by_field.values()):
+            return
         matches = self.find_matches(applied.index, applied.at_ms, applied.events)
         for subscription, events in matches.items():
             subscription.deliver(applied.index, events)

@@ -17,7 +17,7 @@ class RecentTerminations:
 
     def __init__(self, engine: Engine) -> None:
         self._by_id: OrderedDict[int, Terminated] = OrderedDict()
-        engine.observe("notices", self._on_applied)
+        engine.observe("notices", self._on_applied, Terminated)
 
     def find(self, allocation_id: int) -> Terminated | None:
         return self._by_id.get(allocation_id)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.core.model.commands import Renew
+from raftalloc.core.model.events import Ended, Granted
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 from tools.support.memory_store import MemoryStore
@@ -186,6 +187,20 @@ def test_subscribers_receive_entries_in_order_until_they_unsubscribe(run: Run):
         unsubscribe()
         fill(replica, [5])
         assert received == [3, 4]
+        await replica.close()
+
+    run(scenario())
+
+
+def test_a_subscriber_with_event_types_receives_only_entries_that_have_one(run: Run):
+    async def scenario() -> None:
+        replica = await Replica().open()
+        received: list[int] = []
+        replica.engine.subscribe(lambda decided: received.append(decided.index), Ended, Granted)
+        fill(replica, [3, 4])
+        replica.engine.apply(5, entry_of(node(), at_ms=1_005))
+        fill(replica, [6])
+        assert received == [4, 6]
         await replica.close()
 
     run(scenario())
