@@ -79,6 +79,10 @@ def test_excess_proposals_are_rejected_as_overloaded(
     assert isinstance(fourth, Overloaded)
 
 
+def propose_now(leader) -> asyncio.Task[Any]:
+    return asyncio.Task(leader.propose(b"x"), loop=asyncio.get_running_loop(), eager_start=True)
+
+
 @pytest.mark.parametrize("is_tick_due", [False, True])
 def test_an_idle_leader_appends_at_once_unless_a_tick_is_due(
     tmp_path: Path, run_virtual: Run, is_tick_due: bool
@@ -88,12 +92,12 @@ def test_an_idle_leader_appends_at_once_unless_a_tick_is_due(
         await cluster.start()
         leader = await cluster.leader()
         journal = leader._core.journal
-        while journal.is_writing or leader.driver.is_tick_due:
-            await asyncio.sleep(0.001)
+        await asyncio.sleep(2.5)  # The election's writes end.
+        leader.driver.tick_now()
         before = journal.last_index
         if is_tick_due:
             leader.driver.schedule_tick()
-        proposal = asyncio.create_task(leader.propose(b"x"), eager_start=True)
+        proposal = propose_now(leader)
         assert journal.last_index == (before if is_tick_due else before + 1)
         assert (await proposal)[1] == before + 1
         await cluster.stop()
@@ -108,7 +112,7 @@ def test_a_deposed_leader_fails_its_proposals_without_waiting_for_upkeep(
         cluster = SimulatedCluster(tmp_path, 3)
         await cluster.start()
         leader = await cluster.leader()
-        proposal = asyncio.create_task(leader.propose(b"x"), eager_start=True)
+        proposal = propose_now(leader)
         leader._tick(False)  # The next upkeep is now some time away.
         leader._core.raft.observe_term(leader.term + 1)
         leader._tick(False)
