@@ -478,11 +478,10 @@ class Metrics:
         }
         self._grants = self._counter("raftalloc_grants", "Allocations granted.")
         self._queued = self._counter("raftalloc_requests_queued", "Requests added to the queue.")
-        self._event_counters = [
-            (self._counter(name, help_text, label), event, label)
-            for name, help_text, event, label in _EVENT_COUNTERS
-        ]
-        for counter, event, _ in self._event_counters:
+        self._event_counters: dict[type[events.Event], list[tuple[Counter, str]]] = {}
+        for name, help_text, event, label in _EVENT_COUNTERS:
+            counter = self._counter(name, help_text, label)
+            self._event_counters.setdefault(event, []).append((counter, label))
             for value in _INITIAL_LABELS.get(event, ()):
                 counter.labels(value)
         for priority in _SHED_PRIORITIES:
@@ -672,8 +671,8 @@ class Metrics:
             self._grants.inc(counts[events.Granted])
         if events.Queued in counts:
             self._queued.inc(counts[events.Queued])
-        for counter, event, name in self._event_counters:
-            if event in counts:
+        for event in counts:
+            for counter, name in self._event_counters.get(event, ()):
                 for label, count in count_by(records, event, name).items():
                     if name == "quota":
                         self._quota_labels.series(counter, str(label)).inc(count)

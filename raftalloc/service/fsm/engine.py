@@ -345,7 +345,7 @@ class Engine:
             self._queue_snapshot()
         present = _event_types(applied.events)
         for subscriber, wanted in self._subscribers:
-            if not wanted or wanted & present:
+            if not (wanted and wanted.isdisjoint(present)):
                 subscriber(applied)
         return applied
 
