@@ -295,6 +295,12 @@ def _other_tasks() -> list[asyncio.Task[Any]]:
 
 
 @pytest.fixture
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a client send even two concurrent writes as one `Apply`."""
+    monkeypatch.setattr("raftalloc.client.batching.writes.ROWS_MIN", 2)
+
+
+@pytest.fixture
 def run() -> Run:
     """`run(coroutine())` runs a coroutine from a synchronous test."""
 

@@ -179,6 +179,7 @@ def send_unanswered(*waves, was_shed=False):
 
 
 @pytest.mark.parametrize("backlog", [2, 2 * ROWS_MAX])
+@pytest.mark.usefixtures("small_batches")
 def test_urgent_calls_bypass_a_low_backlog(backlog):
     low = [pb.AllocateRequest(priority=LOW)] * backlog
     sent = send_unanswered(low, low, low, [pb.AllocateRequest(priority=CRITICAL), RENEW] * 2)
@@ -192,6 +193,7 @@ def test_a_critical_call_does_not_wait_for_renewals_in_flight():
     assert [rank_write(each) for each in sent] == expected
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_lanes_share_a_batch_until_a_call_is_shed():
     calls = [pb.AllocateRequest(priority=LOW), RENEW]
     assert len(send_unanswered(calls)) == 1

@@ -87,6 +87,7 @@ def test_batched_calls_with_different_deadlines_are_all_reported_as_shed(retry_a
     assert {type(error) for error in leader.loop.run(call_all())} == {Overloaded}
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_short_timeout_in_a_shed_batch_does_not_end_the_retries_of_the_others():
     async def timed(call):
         started = loop_time()

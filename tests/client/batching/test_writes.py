@@ -108,6 +108,7 @@ def test_renewals_and_releases_share_the_batch(tmp_path: Path, run: Run):
     run(scenario())
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_malformed_request_fails_only_its_caller(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:
@@ -131,7 +132,13 @@ def test_malformed_request_fails_only_its_caller(tmp_path: Path, run: Run):
     run(scenario())
 
 
-def test_calls_are_batched_only_while_others_are_in_flight(tmp_path: Path, run: Run):
+@pytest.mark.parametrize(
+    ("waiting", "expected"),
+    [(1, ["Allocate"]), (2, ["Allocate"] * 2), (3, ["Allocate"] * 3), (4, ["Apply"])],
+)
+def test_slow_leader_gets_a_batch_only_if_that_costs_it_less(
+    tmp_path: Path, run: Run, waiting: int, expected: list[str]
+):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:
             await register(transport)
@@ -140,19 +147,21 @@ def test_calls_are_batched_only_while_others_are_in_flight(tmp_path: Path, run: 
             assert recorder.names == ["Allocate"]
             recorder.unblocked.clear()
             calls = []
-            for _ in range(5):
+            for _ in range(2 + waiting):
                 request = call_rpc(batcher, "Allocator/Allocate", allocate_request())
                 calls.append(asyncio.create_task(request))
                 await asyncio.sleep(0.01)
             assert recorder.names == ["Allocate"] * 3
             recorder.unblocked.set()
             await asyncio.gather(*calls)
-            assert recorder.names == [*["Allocate"] * 3, "Apply"]
-            assert len(recorder.sent[-1][1].form) == 3
+            assert recorder.names == ["Allocate"] * 3 + expected
+            batches = [request for name, request in recorder.sent if name == "Apply"]
+            assert all(len(batch.form) == waiting for batch in batches)
 
     run(scenario())
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_timeout_or_cancellation_affects_only_its_caller(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:
@@ -177,6 +186,7 @@ def test_timeout_or_cancellation_affects_only_its_caller(tmp_path: Path, run: Ru
     run(scenario())
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_retried_batch_keeps_its_idempotency(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:
@@ -202,6 +212,7 @@ def test_retried_batch_keeps_its_idempotency(tmp_path: Path, run: Run):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_batches")
 def test_unsent_call_times_out_as_unavailable(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:
@@ -224,6 +235,7 @@ def test_unsent_call_times_out_as_unavailable(tmp_path: Path, run: Run):
     run(scenario())
 
 
+@pytest.mark.usefixtures("small_batches")
 def test_rejected_batch_is_retried_as_individual_calls(tmp_path: Path, run: Run):
     async def scenario() -> None:
         async with embedded_transport(tmp_path) as transport:

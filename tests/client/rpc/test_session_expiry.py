@@ -40,6 +40,7 @@ def expire_session(sessions: SessionPool) -> None:
     ("invalid", "error"),
     [({"resources": {"cpu": -1}}, InvalidRequest), ({"non_preemptible": True}, Forbidden)],
 )
+@pytest.mark.usefixtures("small_batches")
 def test_expired_session_is_replaced_even_if_a_row_is_rejected(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, invalid: Any, error: type[Exception]
 ):

@@ -1,6 +1,7 @@
 """Holders and queued requests are notified over their one stream, whatever happens to it."""
 
 import asyncio
+from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -98,6 +99,21 @@ def serve(run, free_ports):
             await scenario(Served(harness, stack, port, token))
 
     return lambda scenario: run(main(scenario))
+
+
+def test_overlapping_calls_add_no_batch_and_no_follow(serve, messages):
+    async def scenario(served):
+        manager = await served.connect()
+        await hold(manager)
+        await until(lambda: served.polls.count)
+        messages.clear()
+        for _ in range(5):
+            held = await asyncio.gather(*(hold(manager, cpu=0.1) for _ in range(3)))
+            await asyncio.sleep(3 * monitor.FOLLOW_AFTER_S)
+            await asyncio.gather(*(each.release() for each in held))
+        assert Counter("+".join(messages).split("+")) == {"Allocate": 15, "Release": 15}
+
+    serve(scenario)
 
 
 def test_later_grants_are_followed_without_a_message(serve, messages):
