@@ -9,6 +9,7 @@ import concurrent.futures
 import contextlib
 import os
 import threading
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
@@ -49,13 +50,15 @@ class LoopThread:
         """Await a coroutine on the thread. `undo` receives a result that the caller missed."""
         if self.is_current:
             return await coroutine
-        job = self._submit(coroutine)
+        ended = asyncio.get_running_loop().create_future()
+        job = self._submit(coroutine, partial(_wake_from_thread, ended))
         try:
-            return await asyncio.wrap_future(job.result)
+            await ended
         except asyncio.CancelledError:
             with contextlib.suppress(InvalidRequest):  # The thread has stopped.
-                await asyncio.wrap_future(self._submit(job.abort(undo)).result)
+                await asyncio.wrap_future(self.start(job.abort(undo)))
             raise
+        return job.take_result()
 
     def block_on[T](
         self,
@@ -68,18 +71,22 @@ class LoopThread:
             raise RuntimeError(
                 "cannot block on the manager's own loop; await manager.asynchronous methods instead"
             )
-        job = self._submit(coroutine)
+        running = threading.Lock()
+        running.acquire()
+        job = self._submit(coroutine, lambda _: running.release())
         try:
-            job.result.exception()
+            running.acquire()
         except BaseException:
             with contextlib.suppress(InvalidRequest, TimeoutError):
-                self._submit(job.abort(undo)).result.result(STOP_TIMEOUT_S)
+                self.start(job.abort(undo)).result(STOP_TIMEOUT_S)
             raise
-        return job.result.result()
+        return job.take_result()
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> concurrent.futures.Future[None]:
         """Run a coroutine on the thread without waiting for it. `stop` cancels it."""
-        return self._submit(coroutine).result
+        result: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._submit(coroutine, partial(_publish, result))
+        return result
 
     def stop(self) -> None:
         """Cancel the remaining tasks and end the thread. Call it once."""
@@ -90,12 +97,14 @@ class LoopThread:
             self._thread.join(STOP_TIMEOUT_S)
         FORK_GUARD.expect_exit(self._thread.native_id)
 
-    def _submit[T](self, coroutine: Coroutine[Any, Any, T]) -> _Job[T]:
+    def _submit[T](
+        self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]
+    ) -> _Job[T]:
         if not self.is_inherited:
             with self._lock:
                 if not self._is_stopped:
-                    job = _Job(coroutine)
-                    self.loop.call_soon_threadsafe(job.start)
+                    job: _Job[T] = _Job()
+                    self.loop.call_soon_threadsafe(job.start, coroutine, on_end)
                     return job
         coroutine.close()
         raise forked_error() if self.is_inherited else closed_error()
@@ -112,32 +121,58 @@ class LoopThread:
 
 
 class _Job[T]:
-    """A task on the thread, whose `result` any thread can wait for."""
+    """A task on the thread. It starts and reports its end without waiting for the loop's next iteration."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
-        self._coroutine = coroutine
-        self.result: concurrent.futures.Future[T] = concurrent.futures.Future()
+    def __init__(self) -> None:
+        self._results: list[T] = []
+        self._errors: list[BaseException] = []
 
-    def start(self) -> None:
-        self._task = asyncio.create_task(self._coroutine)
-        self._task.add_done_callback(self._publish)
+    def start(self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]) -> None:
+        self._task = asyncio.create_task(self._run(coroutine, on_end), eager_start=True)
+
+    def take_result(self) -> T:
+        """Return or raise the outcome, once and from any thread. Keeping an error would form a cycle."""
+        if self._errors:
+            raise self._errors.pop()
+        return self._results.pop()
 
     async def abort(self, undo: Callable[[T], Coroutine[Any, Any, None]] | None) -> None:
-        task = self._task
-        task.cancel()
-        await asyncio.wait([task])
-        if undo is not None and not task.cancelled() and task.exception() is None:
-            await undo(task.result())
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        self._errors.clear()
+        if undo is not None and self._results:
+            await undo(self._results.pop())
 
-    def _publish(self, task: asyncio.Task[T]) -> None:
-        # If a caller still waits for a cancelled task, it was cancelled by closing the manager.
-        error = closed_error() if task.cancelled() else task.exception()
-        if not self.result.set_running_or_notify_cancel():
-            return
-        if error is None:
-            self.result.set_result(task.result())
-        else:
-            self.result.set_exception(error)
+    async def _run(
+        self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]
+    ) -> None:
+        try:
+            self._results.append(await coroutine)
+        except asyncio.CancelledError:
+            # If a caller still waits for a cancelled task, it was cancelled by closing the manager.
+            self._errors.append(closed_error())
+        except GeneratorExit:  # The loop is gone, as in a forked child.
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised by `take_result`
+            self._errors.append(error)
+        on_end(self)
+
+
+def _wake_from_thread(ended: asyncio.Future[None], _job: object) -> None:
+    def wake() -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    with contextlib.suppress(RuntimeError):  # The caller's loop has closed.
+        ended.get_loop().call_soon_threadsafe(wake)
+
+
+def _publish(result: concurrent.futures.Future[None], job: _Job[None]) -> None:
+    if result.set_running_or_notify_cancel():
+        try:
+            result.set_result(job.take_result())
+        except BaseException as error:  # noqa: BLE001 - raised by the future
+            result.set_exception(error)
 
 
 def closed_error() -> InvalidRequest:
