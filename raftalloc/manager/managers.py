@@ -357,9 +357,11 @@ class SyncResourceManager:
         Raises:
             Rejected: The request was not granted in full. Nothing is held.
         """
-        if inspect.iscoroutinefunction(on_notice := options.get("on_notice")):
-            raise InvalidRequest("on_notice", "is async, but the manager blocks", "use a plain def")
-        if callable(on_notice):  # On the manager's loop, it would hold up lease renewals.
+        if callable(on_notice := options.get("on_notice")):
+            if inspect.iscoroutinefunction(on_notice):
+                problem = "is async, but the manager blocks"
+                raise InvalidRequest("on_notice", problem, "use a plain def")
+            # On the manager's loop, it would hold up lease renewals.
             options["on_notice"] = lambda allocation: asyncio.to_thread(
                 on_notice, to_blocking(allocation)
             )

@@ -269,7 +269,8 @@ class AllocationTracker:
         """Release the allocation and any replacement. Raises `Rejected` if already ended."""
         if self.released:
             return
-        self.stop()
+        if not self.is_given_up:
+            self.stop()
         other_id = 0
         if self._original is not None:
             other_id = await self._release(self._original, ignore_ended=True)
