@@ -115,9 +115,10 @@ def _fill_allocation(message: types_pb2.Allocation, record: records.Allocation) 
         message.devices.extend(device_numbers(record.devices))
     if record.labels:
         message.labels.update(record.labels)
-    for field, value in zip(_RARE_FIELDS, _get_rare_values(record), strict=True):
-        if value:
-            setattr(message, field, value)
+    if any(rare_values := _get_rare_values(record)):
+        for field, value in zip(_RARE_FIELDS, rare_values, strict=True):
+            if value:
+                setattr(message, field, value)
 
 
 def _allocation_state(record: records.Allocation) -> types_pb2.Allocation.State.ValueType:

@@ -113,6 +113,8 @@ class Admission:
     def finish(self, waker: Waker) -> None:
         """Free a call's part of the window, if it has one."""
         self._load -= self._active.pop(waker, 0)
+        if not any(self._waiting.values()):
+            return
         window = self._window()
         while self._load < window and self._admit_next():
             pass

@@ -177,8 +177,9 @@ class Intake:
             hurried_max = max(HURRIED_BATCH_MAX, urgent)
             # A finished write admits a waiting one, which joins this batch.
             self._advance(self._ready_writes, BATCH_WRITES_MAX - writes, hurried_max - writes)
-            self._advance(self._ready_polls, BATCH_POLLS_MAX, min(hurried_max, BATCH_POLLS_MAX))
-            self._advance(self._new_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
+            if self._ready_polls or self._new_polls:
+                self._advance(self._ready_polls, BATCH_POLLS_MAX, min(hurried_max, BATCH_POLLS_MAX))
+                self._advance(self._new_polls, BATCH_POLLS_MAX, HURRIED_BATCH_MAX)
         finally:
             self._is_scheduled = self._is_in_batch = False
             if self._ready_urgent or self._ready_writes or self._ready_polls or self._new_polls:
