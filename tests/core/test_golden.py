@@ -238,8 +238,8 @@ def test_unknown_record_type_is_rejected():
 
 def test_state_with_newer_rules_is_rejected(monkeypatch):
     state = specimens.state()
-    state.rules_version = 99
     monkeypatch.setitem(RULES, 99, RULES[1])
+    state.rules_version = 99
     with pytest.raises(ValueError, match="uses rules version 99; this build supports"):
         entries.decode_state(entries.encode_state(state))
 
