@@ -2,19 +2,20 @@
 
 Results are copied when their log entry is applied, since the next entry may change the table. A
 copy takes one pass per column, shared values are stored once, and `Allocation` objects are built
-only on demand.
+only on demand. For a few allocations, arrays cost more than they save, so those are copied as records.
 """
 
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Final
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column, Mask, bounds, broadcast
+from raftalloc.core.columnar.columns import Column, Mask, Numbers, bounds, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_bounded, distinct_rows
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Allocation
@@ -22,7 +23,8 @@ from raftalloc.core.state.allocations.indexes import decode_labels
 from raftalloc.core.state.fleet.locations import LOCATION_COLUMNS, Location
 from raftalloc.core.state.root import State
 
-_FEW: Final = 32
+_FEW_OUTCOMES: Final = 32
+_FEW_ALLOCATIONS: Final = 12
 _INTERNED_COLUMNS = ("agent", "agent_type", "workflow", "principal", "labels")
 _SCALAR_COLUMNS = (
     *LOCATION_COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
@@ -30,6 +32,8 @@ _SCALAR_COLUMNS = (
     "end_imposed", *_INTERNED_COLUMNS,
 )  # fmt: skip
 """The scalar columns reported to callers."""
+_SCALARS = itemgetter(*_SCALAR_COLUMNS)
+_LOCATION = itemgetter(*LOCATION_COLUMNS)
 NUMERIC_COLUMNS: Final = (
     "id",
     "request_id",
@@ -79,13 +83,7 @@ class AllocationBatch:
         """Copy `rows` of the allocation table, in the given order."""
         work.spend(2 * len(rows))
         columns = state.allocations.table.columns
-        if len(rows) == 1:  # The common case.
-            row = rows.item(0)
-            self._numbers = np.array([columns[name].item(row) for name in _SCALAR_COLUMNS])[:, None]
-        else:
-            self._numbers = np.array(
-                [columns[name].take(rows) for name in _SCALAR_COLUMNS], np.int64
-            )
+        self._numbers = np.array([columns[name].take(rows) for name in _SCALAR_COLUMNS], np.int64)
         width = bounds(self.column("kind_count"))[1] if len(rows) else 0
         self._kinds, self._amounts, suppliers = (
             columns[name].T[:width].take(rows, axis=1) for name in ("kinds", "amounts", "suppliers")
@@ -126,18 +124,56 @@ class AllocationBatch:
         return _build_record(numbers, self._names.__getitem__, demand, location)
 
 
+class _RowCopy(NamedTuple):
+    numbers: dict[str, int]
+    location: Location
+    record: Allocation
+
+
+def _copy_row(state: State, row: int) -> _RowCopy:
+    values = map(itemgetter(row), _SCALARS(state.allocations.table.cells))
+    numbers = dict(zip(_SCALAR_COLUMNS, values, strict=True))
+    location_key = array("q", _LOCATION(numbers))
+    demand = []
+    for kind, amount, supplier in state.allocations.parts(row):
+        demand.append((state.kinds.names[kind], amount))
+        location_key.append(supplier)
+    location = state.fleet.locations[location_key.tobytes()]
+    record = _build_record(numbers, state.strings.text, tuple(demand), location)
+    return _RowCopy(numbers, location, record)
+
+
 def read_allocation(state: State, row: int) -> Allocation:
     """Build one allocation's record directly from the table, without copying columns."""
-    columns = state.allocations.table.columns
-    parts = state.allocations.parts(row)
-    numbers = {name: columns[name].item(row) for name in _SCALAR_COLUMNS}
-    location_key = array(
-        "q", [*map(numbers.__getitem__, LOCATION_COLUMNS), *(supplier for _, _, supplier in parts)]
-    )
-    demand = tuple((state.kinds.names[kind], amount) for kind, amount, _ in parts)
-    return _build_record(
-        numbers, state.strings.text, demand, state.fleet.locations[location_key.tobytes()]
-    )
+    return _copy_row(state, row).record
+
+
+class AllocationRecords:
+    """An `AllocationBatch` for a few allocations. It copies records, and builds arrays only on demand."""
+
+    __slots__ = ("_copies",)
+
+    def __init__(self, state: State, rows: Sequence[int]) -> None:
+        work.spend(30 * len(rows))
+        self._copies = [_copy_row(state, row) for row in rows]
+
+    @property
+    def locations(self) -> list[Location]:
+        return list(dict.fromkeys(copy.location for copy in self._copies))
+
+    @property
+    def location_index(self) -> Column:
+        locations = self.locations
+        return np.array([locations.index(copy.location) for copy in self._copies], np.int64)
+
+    def column(self, name: str) -> Column:
+        return np.array([copy.numbers[name] for copy in self._copies], np.int64)
+
+    def __len__(self) -> int:
+        return len(self._copies)
+
+    def record(self, position: int) -> Allocation:
+        return self._copies[position].record
 
 
 def _build_record(
@@ -185,7 +221,9 @@ class Grants:
 
     __slots__ = ("_ends", "_firsts", "batch")
 
-    def __init__(self, batch: AllocationBatch, firsts: Column, ends: Column) -> None:
+    def __init__(
+        self, batch: AllocationBatch | AllocationRecords, firsts: Numbers, ends: Numbers
+    ) -> None:
         """Assign positions `[firsts[i], ends[i])` of `batch` to outcome i."""
         self.batch = batch
         self._firsts = firsts
@@ -206,9 +244,8 @@ class Grants:
                 if ids:
                     live += [row for row in map(state.allocations.row, ids) if row >= 0]
                 offsets.append(len(live))
-            batch = AllocationBatch(state, np.array(live, np.int64)) if live else EMPTY_ALLOCATIONS
-            edges = np.array(offsets, np.int64)
-            return cls(batch, edges[:-1], edges[1:])
+            records = AllocationRecords(state, live) if live else EMPTY_ALLOCATIONS
+            return cls(records, offsets[:-1], offsets[1:])
         rows: list[Column] = []
         counts: list[Column] = []
         for part in parts:
@@ -238,9 +275,7 @@ class Grants:
         return len(self._ends)
 
     def __getitem__(self, outcome: int) -> tuple[Allocation, ...]:
-        first = self._firsts.item(outcome)
-        end = self._ends.item(outcome)
-        return tuple(map(self.batch.record, range(first, end)))
+        return tuple(map(self.batch.record, range(self._firsts[outcome], self._ends[outcome])))
 
     def __iter__(self) -> Iterator[tuple[Allocation, ...]]:
         return map(self.__getitem__, range(len(self)))
@@ -250,8 +285,8 @@ class Grants:
 
         The position is -1 unless the outcome has exactly one allocation.
         """
-        firsts = self._firsts[first:end]
-        ends = self._ends[first:end]
+        firsts = np.asarray(self._firsts[first:end], np.int64)
+        ends = np.asarray(self._ends[first:end], np.int64)
         return np.where(ends == firsts + 1, firsts, -1)
 
     def part(self, first: int, end: int) -> Grants:
@@ -260,7 +295,7 @@ class Grants:
 
 
 def _has_few_ids(ranges: Sequence[range]) -> bool:
-    return len(ranges) < _FEW and sum(map(len, ranges)) < _FEW
+    return len(ranges) < _FEW_OUTCOMES and sum(map(len, ranges)) < _FEW_ALLOCATIONS
 
 
 @dataclass(frozen=True, slots=True)
