@@ -83,7 +83,7 @@ def pack_numbers(numbers: Numbers) -> Any:
 
 @lru_cache(maxsize=1024, typed=True)
 def pack_short(*numbers: int) -> Any:
-    """Return a cached `pack_numbers`, for the lists of a single record. Do not modify it."""
+    """Return a cached `pack_numbers`, for short columns that recur. Do not modify it."""
     return pack_numbers(numbers)
 
 

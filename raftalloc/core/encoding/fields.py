@@ -116,6 +116,7 @@ class FieldType:
         widths: Integers per list item, for each stream after the first.
         is_parsed: Whether the strings are serialized values, which may fail to parse.
         pack_one: A shortcut for the packed streams of a single value, if there is one.
+        unpack_one: A shortcut for a single value that is packed as one non-negative integer.
     """
 
     is_string: tuple[bool, ...]
@@ -124,9 +125,10 @@ class FieldType:
     widths: tuple[int, ...] = ()
     is_parsed: bool = False
     pack_one: Callable[[Any, Intern], Any] | None = None
+    unpack_one: Callable[[int, Sequence[str]], Any] | None = None
 
 
-def _lookup_strings(numbers: Sequence[int], string_table: Sequence[str]) -> list[str]:
+def lookup_strings(numbers: Sequence[int], string_table: Sequence[str]) -> list[str]:
     """Look up strings, rejecting the negative indices that Python would wrap around."""
     if numbers and min(numbers) < 0:
         raise ValueError(f"negative string index {min(numbers)}")
@@ -150,7 +152,7 @@ def _split_strings(values: Sequence[str], strings: StringTableBuilder) -> list[N
 
 
 def _join_strings(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[str]:
-    return _lookup_strings(streams[0], string_table)
+    return lookup_strings(streams[0], string_table)
 
 
 def _unflatten(lengths: Sequence[int], items: Sequence[Any]) -> list[tuple[Any, ...]]:
@@ -176,9 +178,7 @@ def _join_vectors(
     streams: Sequence[list[int]], string_table: Sequence[str]
 ) -> list[tuple[Any, ...]]:
     lengths, kinds, amounts = streams
-    return _unflatten(
-        lengths, list(zip(_lookup_strings(kinds, string_table), amounts, strict=True))
-    )
+    return _unflatten(lengths, list(zip(lookup_strings(kinds, string_table), amounts, strict=True)))
 
 
 def _split_string_tuples(
@@ -194,7 +194,7 @@ def _pack_strings(texts: tuple[str, ...], intern: Intern) -> list[Any]:
 def _join_string_tuples(
     streams: Sequence[list[int]], string_table: Sequence[str]
 ) -> list[tuple[Any, ...]]:
-    return _unflatten(streams[0], _lookup_strings(streams[1], string_table))
+    return _unflatten(streams[0], lookup_strings(streams[1], string_table))
 
 
 def _split_string_pairs(
@@ -207,7 +207,7 @@ def _split_string_pairs(
 def _join_string_pairs(
     streams: Sequence[list[int]], string_table: Sequence[str]
 ) -> list[tuple[Any, ...]]:
-    words = _lookup_strings(streams[1], string_table)
+    words = lookup_strings(streams[1], string_table)
     return _unflatten(streams[0], list(zip(words[::2], words[1::2], strict=True)))
 
 
@@ -264,9 +264,16 @@ def _serialized_type(serialize: Callable[[Any], str], parse: Callable[[str], Any
         return _split_strings(texts, strings)
 
     def join(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[Any]:
-        return list(map(parse, _lookup_strings(streams[0], string_table)))
+        return list(map(parse, lookup_strings(streams[0], string_table)))
 
-    return FieldType((True,), split, join, (), True, lambda value, intern: intern(serialize(value)))
+    return FieldType(
+        (True,),
+        split,
+        join,
+        is_parsed=True,
+        pack_one=lambda value, intern: intern(serialize(value)),
+        unpack_one=lambda number, string_table: parse(string_table[number]),
+    )
 
 
 def _nested_type(hint: Any) -> FieldType:
@@ -275,8 +282,16 @@ def _nested_type(hint: Any) -> FieldType:
 
 FIELD_TYPES: dict[Any, FieldType] = {
     int: FieldType((False,), _split_ints, _join_ints),
-    bool: FieldType((False,), _split_ints, _join_bools, pack_one=lambda value, _: int(value)),
-    str: FieldType((True,), _split_strings, _join_strings),
+    bool: FieldType(
+        (False,),
+        _split_ints,
+        _join_bools,
+        pack_one=lambda value, _: int(value),
+        unpack_one=lambda number, _: number != 0,
+    ),
+    str: FieldType(
+        (True,), _split_strings, _join_strings, unpack_one=lambda number, table: table[number]
+    ),
     Vector: FieldType(
         (False, True, False), _split_vectors, _join_vectors, (1, 1), pack_one=_pack_vector
     ),

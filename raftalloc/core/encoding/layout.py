@@ -16,8 +16,19 @@ from typing import Any
 import msgpack
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import INT64_MAX, INT64_MIN, pack_numbers, unpack_numbers
-from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, StringTableBuilder
+from raftalloc.core.columnar.columns import (
+    INT64_MAX,
+    INT64_MIN,
+    pack_numbers,
+    pack_short,
+    unpack_numbers,
+)
+from raftalloc.core.encoding.fields import (
+    FIELD_TYPES,
+    FieldType,
+    StringTableBuilder,
+    lookup_strings,
+)
 
 FORMAT = 0
 """Version of all core encodings, pinned by golden files. Decoders reject newer versions."""
@@ -78,8 +89,8 @@ class Field:
 
     def unpack_one(self, packed: Any, strings: Sequence[str]) -> Any:
         """Decode a single value, skipping the general steps for the most frequent ones."""
-        if not self.type.widths and type(packed) is int and INT64_MIN <= packed <= INT64_MAX:
-            return self.type.join([[packed]], strings)[0]
+        if self.type.unpack_one and type(packed) is int and 0 <= packed <= INT64_MAX:
+            return self.type.unpack_one(packed, strings)
         return self.unpack(packed, strings, 1)[0]
 
     def is_default(self, values: Sequence[Any]) -> bool:
@@ -129,10 +140,25 @@ class Layout:
         used = len(columns)
         while used and self.fields[used - 1].is_default(columns[used - 1]):
             used -= 1
+        if len(records) < _BULK_BUILD_MIN:
+            return self._pack_few(columns[:used], strings)
         return [
             field.pack(values, strings)
             for field, values in zip(self.fields[:used], columns, strict=False)
         ]
+
+    def _pack_few(self, columns: Sequence[Sequence[Any]], strings: StringTableBuilder) -> list[Any]:
+        """Encode the columns of a few records. Their string indices repeat from block to block."""
+        work.spend(2 * len(columns))
+        packed = []
+        for field, hint, values in zip(self.fields, self._hints, columns):  # noqa: B905 - `strict` is slow
+            if hint is int:
+                packed.append(pack_numbers(values))
+            elif hint is str:
+                packed.append(pack_short(*map(strings.intern, values)))
+            else:
+                packed.append(field.pack(values, strings))
+        return packed
 
     def _pack_one(self, record: Record, strings: StringTableBuilder) -> list[Any]:
         """Encode a single record, the common case, in which an integer is its own column."""
@@ -192,6 +218,8 @@ class Layout:
                 values.append(repeat(value, count))
             elif hint is int:
                 values.append(unpack_numbers(column, count))
+            elif hint is str:
+                values.append(lookup_strings(unpack_numbers(column, count), strings))
             else:
                 values.append(field.unpack(column, strings, count))
         return list(map(self.record_type, *values))
@@ -205,7 +233,7 @@ class Layout:
             else strings[column]
             if hint is str and type(column) is int and column >= 0
             else field.unpack_one(column, strings)
-            for field, hint, column in zip(self.fields, self._hints, columns, strict=False)
+            for field, hint, column in zip(self.fields, self._hints, columns)  # noqa: B905 - `strict` is slow
         ]
         return self.record_type(*values)
 

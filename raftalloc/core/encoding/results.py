@@ -169,7 +169,9 @@ class Outcomes(LazySequence[Outcome]):
 def filter_by_type(events: Iterable[EventRecord], *types: type[Event]) -> Iterator[Event]:
     """Yield the events of the given types in order, without materializing the others."""
     if not isinstance(events, EventColumns):
-        yield from (item.event for item in events if isinstance(item.event, types))
+        for item in events:
+            if isinstance(item.event, types):
+                yield item.event
         return
     rows = events.rows
     type_ids = [EVENTS.type_ids[each] for each in types]
@@ -305,7 +307,7 @@ class ResultCollector:
         parts = self._events
         if len(parts) == 1 and isinstance(parts[0], EventColumns):
             return parts[0]
-        if not any(isinstance(part, EventColumns) for part in parts):
+        if EventColumns not in map(type, parts):
             return tuple(chain.from_iterable(parts))
         batches = [
             part if isinstance(part, EventColumns) else _to_event_columns(part) for part in parts
@@ -323,11 +325,12 @@ class ResultCollector:
 
     def outcomes(self) -> Sequence[Outcome]:
         """Return one outcome per command."""
-        if not any(isinstance(part, OutcomeColumns) for part in self._outcomes):
-            return tuple(
-                chain.from_iterable(part for part in self._outcomes if isinstance(part, list))
-            )
-        return Outcomes(self._outcomes)
+        parts = self._outcomes
+        if not parts:
+            return ()
+        if len(parts) == 1 and isinstance(parts[0], list):  # Consecutive outcomes share a list.
+            return tuple(parts[0])
+        return Outcomes(parts)
 
 
 def _to_event_columns(events: list[EventRecord]) -> EventColumns:

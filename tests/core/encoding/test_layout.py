@@ -64,6 +64,15 @@ def test_records_round_trip(records):
     assert len(strings.table) == len(set(strings.table)), "each string is stored once"
 
 
+@given(st.lists(all_types, min_size=1, max_size=3))
+def test_few_records_pack_like_their_fields(records):
+    layout, strings, expected_strings = Layout(AllTypes), StringTableBuilder(), StringTableBuilder()
+    packed = layout.pack(records, strings)
+    pairs = zip(layout.fields[: len(packed)], layout.values(records), strict=False)
+    assert packed == [field.pack(values, expected_strings) for field, values in pairs]
+    assert strings.table == expected_strings.table
+
+
 @given(st.lists(st.sampled_from([commands.Tick(), commands.Cordon("n"), commands.OpenSession()])))
 def test_records_of_several_types_keep_their_order(records):
     family = UnionLayout((commands.Cordon, commands.Tick, commands.OpenSession))
