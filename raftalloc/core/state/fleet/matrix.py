@@ -10,6 +10,7 @@ weight could overflow. Fleet-wide sums use Python ints to avoid overflow.
 """
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 
@@ -26,7 +27,17 @@ _KINDS_MIN = 16
 class Matrix:
     """Capacity and usage arrays. `Fleet` assigns the rows and `Kinds` the columns."""
 
-    __slots__ = ("capacity", "free", "held", "row_versions", "score", "used", "version", "weights")
+    __slots__ = (
+        "_cells",
+        "capacity",
+        "free",
+        "held",
+        "row_versions",
+        "score",
+        "used",
+        "version",
+        "weights",
+    )
 
     def __init__(self) -> None:
         self.capacity = _zeros(_ROWS_MIN, _KINDS_MIN)
@@ -39,6 +50,12 @@ class Matrix:
         # each row's last change, so that caches update only those rows. New weights do not count.
         self.row_versions = np.zeros(_ROWS_MIN, np.int64)
         self.version = 0
+        self._rebind_views()
+
+    def _rebind_views(self) -> None:
+        """Create the memoryviews through which `change` writes. Call this after replacing an array."""
+        arrays = self.used, self.held, self.free, self.score, self.weights, self.row_versions
+        self._cells: list[Any] = [array.data for array in arrays]
 
     def ensure_size(self, rows: int, kinds: int) -> None:
         """Grow by doubling until (rows, kinds) fit."""
@@ -60,6 +77,7 @@ class Matrix:
             [self.row_versions, np.zeros(new_rows - old_rows, np.int64)]
         )
         self.weights = np.concatenate([self.weights, np.zeros(new_kinds - old_kinds, np.int64)])
+        self._rebind_views()
 
     def set_capacity(self, row: int, capacity: Mapping[int, int]) -> None:
         """Replace a row's capacity; `capacity` maps columns to amounts."""
@@ -73,22 +91,20 @@ class Matrix:
 
         This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
+        used_cells, held_cells, free, score, weights, row_versions = self._cells
         cell = row, kind
-        new_used = self.used.item(cell) + used
-        self.used[cell] = new_used
+        used_cells[cell] = new_used = used_cells[cell] + used
         assert new_used >= 0, "negative usage"
         if held:
-            new_held = self.held.item(cell) + held
-            self.held[cell] = new_held
+            held_cells[cell] = new_held = held_cells[cell] + held
             assert new_held >= 0, "negative held capacity"
-        old_free = self.free.item(cell)
-        new_free = old_free - used - held
-        self.free[cell] = new_free
+        old_free = free[cell]
+        free[cell] = new_free = old_free - used - held
         # The score counts only positive free capacity.
         gained = (new_free if new_free > 0 else 0) - (old_free if old_free > 0 else 0)
-        self.score[row] = self.score.item(row) + gained * self.weights.item(kind)
+        score[row] += gained * weights[kind]
         self.version += 1
-        self.row_versions[row] = self.version
+        row_versions[row] = self.version
 
     def set_weights(self, weights: Mapping[int, int]) -> None:
         """Replace the weights and recompute every score."""
@@ -96,6 +112,7 @@ class Matrix:
         for kind, weight in weights.items():
             self.weights[kind] = weight
         self.score = score_rows(self.free, self.weights)
+        self._rebind_views()
 
     def clear_weight(self, kind: int) -> None:
         """Reset the weight of a column that has no capacity, and so is part of no score."""
@@ -105,6 +122,7 @@ class Matrix:
         """Recompute `free` and `score` after a restore."""
         self.free = np.asfortranarray(self.capacity - self.used - self.held)
         self.score = score_rows(self.free, self.weights)
+        self._rebind_views()
 
     def _recompute_row(self, row: int) -> None:
         self.free[row] = self.capacity[row] - self.used[row] - self.held[row]
