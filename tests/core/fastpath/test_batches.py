@@ -39,7 +39,7 @@ HANDLED_STATE = {
         "access", "allocations", "caches", "budgets", "deadlines", "delegations",
         "demand_mix", "dormant_searches", "fleet", "freed", "index",
         "kinds", "label_index", "meters", "next_id", "now_ms", "planned_starts", "pools", "preemptions", "prices",
-        "queue", "quotas", "operations", "recovery", "reservations", "rules_version", "sessions",
+        "queue", "quotas", "operations", "recovery", "reservations", "rules", "_rules_version", "sessions",
         "strings", "templates",
         "throttle", "token", "waits",
     },
