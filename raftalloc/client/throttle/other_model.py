@@ -8,6 +8,7 @@ from raftalloc.client.throttle.driver import Driver, clock
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.throttle_pb2 import CallPricing
+    from raftalloc.client.throttle.permit import Permit
     from raftalloc.client.throttle.reports import Report
     from raftalloc.client.throttle.usage import TokenUsage
 
@@ -24,6 +25,10 @@ class OtherModel:
 
     def pricing(self) -> CallPricing | None:
         return self._driver.pricing()
+
+    def has_later_balances(self, permit: Permit) -> bool:
+        """Check whether `pricing` is newer than that of a permit, which may have been granted ahead."""
+        return self._driver.state.priced_at > permit._driver.state.priced_at
 
     def charge(self, usage: TokenUsage) -> Report | None:
         """Bill a usage from `price_call`, in place of an earlier estimate. See `Driver.report`."""

@@ -137,6 +137,8 @@ class LimiterState:
         self._deferred_at = math.inf  # The same, for changes that no one is waiting for.
         self.is_background = False
         """Whether the latest token request only renews the hold or reports deferred use."""
+        self.priced_at = -math.inf
+        """When the token request was sent that gave `meter.pricing`."""
         self.answers = 0
         """Counts the token requests that gave the pricing, or an error that a repeat would give too."""
 
@@ -413,6 +415,7 @@ class LimiterState:
             self._report_soon()
         took_cost = self.meter.takes_cost
         self.meter.on_response(response)
+        self.priced_at = self._sent_at
         if self.meter.takes_cost and not took_cost:
             for waiter in self._queue:
                 if waiter.is_unpriced:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.client.throttle.other_model import OtherModel
+    from raftalloc.client.throttle.permit import Permit
 
 # A response may add or drop a gateway's prefix, a version and a variant.
 _DECORATION: Final = re.compile(
@@ -77,14 +78,15 @@ def cover(
     return TokenUsage(*counts, estimated=held.estimated)
 
 
-def find_unaffordable(pricing: CallPricing, fallbacks: Sequence[OtherModel]) -> str:
+def find_unaffordable(permit: Permit, pricing: CallPricing, fallbacks: Sequence[OtherModel]) -> str:
     """Return a fallback that would spend an empty budget, which admits the requested model as free."""
-    empty = {
-        each.budget for each in pricing.balances if not (each.left or each.weights.ListFields())
-    }
-    for fallback in fallbacks if empty else ():
-        balances = other.balances if (other := fallback.pricing()) else ()
-        if any(each.budget in empty and each.weights.ListFields() for each in balances):
+    unspent = {each.budget for each in pricing.balances if not each.weights.ListFields()}
+    for fallback in fallbacks if unspent else ():
+        if not (own := fallback.pricing()):
+            continue
+        latest = own if fallback.has_later_balances(permit) else pricing
+        empty = unspent & {each.budget for each in latest.balances if not each.left}
+        if any(each.budget in empty and each.weights.ListFields() for each in own.balances):
             return fallback.model
     return ""
 

@@ -305,7 +305,7 @@ class Meter:
             permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
             raise rejection
         if pricing and pricing.cost_budgeted:
-            if quote.fallbacks and (model := find_unaffordable(pricing, quote.fallbacks)):
+            if quote.fallbacks and (model := find_unaffordable(permit, pricing, quote.fallbacks)):
                 permit.settle(**Charge()._asdict(), outcome=CallOutcome.UNKNOWN, usage=TokenUsage())
                 raise unaffordable_fallback(model)
             fees = plan.tools.fees if plan.tools else ()

@@ -60,6 +60,20 @@ def test_fallbacks_stop_at_the_budget(routes, provider, route, threads, mini):
     assert 10 <= served <= 12
 
 
+@pytest.mark.parametrize("route", SDK_ROUTES)
+def test_calls_that_a_free_model_requested_ahead_do_not_pay_for_its_fallback(routes, route):
+    routes.set_prices({"mini": per_token(0), "large": per_token(10)})
+    routes.set_budget(0.5)
+    client = routes.client(route)
+    routes.reply(USAGE, model="mini")
+    assert all(is_served(client) for _ in range(30))
+    routes.reply(USAGE, model="large")
+    assert sum(is_served(client) for _ in range(10)) == 1
+    routes.set_budget(1)
+    eventually(lambda: is_served(client))
+    routes.expect(1)
+
+
 def test_fallback_keeps_its_list_price_beside_the_requested_models_own(routes):
     routes.import_prices("openai")
     routes.set_prices({"gpt-5-mini": per_token(0.01)})
