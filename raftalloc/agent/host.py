@@ -153,11 +153,32 @@ def network_bytes(interfaces: Collection[str]) -> tuple[int, int] | None:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the IDs of a process's children, their children and so on."""
+    """Return the IDs of a process's children, their children and so on. This reads every process."""
     try:
         return [child.pid for child in psutil.Process(pid).children(recursive=True)]
     except psutil.Error:
         return []
+
+
+def sample_descendants(pid: int) -> list[int]:
+    """Like `descendants`, but on Linux read only the tree itself.
+
+    The kernel's lists of children may skip one while a sibling exits, so they are unfit for sending signals.
+    """
+    if not os.path.exists("/proc/thread-self/children"):
+        return descendants(pid)
+    found = _listed_children(pid)
+    for each in found:
+        found += _listed_children(each)
+    return list(dict.fromkeys(found))  # A child is listed twice if it gets a new parent meanwhile.
+
+
+def _listed_children(pid: int) -> list[int]:
+    children: list[int] = []
+    with suppress(OSError):  # The process has just exited.
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            children += map(int, read_text(Path(f"/proc/{pid}/task/{thread}/children")).split())
+    return children
 
 
 def ancestors(pid: int) -> list[int]:

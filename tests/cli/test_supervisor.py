@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import os
 import signal
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -27,17 +28,24 @@ def at(seconds):
 @pytest.fixture
 def supervise(monkeypatch):
     """Return a function that supervises a job for a minute of virtual time, or until it is killed."""
-    result = SimpleNamespace(now=0.0, terminated_at=None, killed_at=None)
+    result = SimpleNamespace(now=0.0, polls=0, terminated_at=None, killed_at=None)
     for module in grant_end, supervisor:
         monkeypatch.setattr(module, "loop_time", lambda: result.now)
-    monkeypatch.setattr(supervisor, "_POLL_S", 0)
+    reports, writer = os.pipe()
+
+    async def wait_for_change(_, seconds):
+        await asyncio.sleep(0)
+        result.now += seconds
+
+    monkeypatch.setattr(supervisor.Supervisor, "_wait_for_change", wait_for_change)
 
     def poll():
-        result.now += STEP_S
+        result.polls += 1
         return result.killed_at is None and result.now < 60
 
     def terminate():
         result.terminated_at = result.now
+        result.job.needs_frequent_polls = True
 
     def send(signum):
         assert signum == signal.SIGKILL
@@ -54,14 +62,16 @@ def supervise(monkeypatch):
             preempt_at=None,
             preempt_reason="",
             lost=None,
+            _listeners=[],
             _message=types_pb2.Allocation(),
             renew=AsyncMock(),
             wait_moved=AsyncMock(return_value=move) if move else asyncio.Event().wait,
             _trackers=[SimpleNamespace(known_end=known_end)],
         )
         vars(allocation).update(fields)
-        job = Mock(exit_code=None, has_timed_out=False, was_sent_sigterm=False)
+        job = result.job = Mock(exit_code=None, has_timed_out=False, was_sent_sigterm=False)
         job.configure_mock(poll=poll, terminate=terminate, send=send)
+        job.configure_mock(reports=reports, needs_frequent_polls=False)
         subject = supervisor.Supervisor(
             AsyncMock(), allocation, lease_s=30, notice_s=0, survives_outage=survives_outage
         )
@@ -70,7 +80,13 @@ def supervise(monkeypatch):
         result.end = subject.stopped_by
         return result
 
-    return run
+    yield run
+    os.close(reports)
+    os.close(writer)
+
+
+def test_an_idle_job_is_polled_twice_a_second(supervise):
+    assert supervise().polls == 121
 
 
 @pytest.mark.parametrize(

@@ -78,9 +78,10 @@ class GrantEnds:
     async def watch_for_extension(self) -> None:
         """Ask the cluster just before each signal, because it sends no notice when an end moves later."""
         while True:
-            if self._is_signal_near():
-                with suppress(RaftallocError):  # The handle reports a loss by itself.
-                    await ask_for_changes(self._allocation)
+            while not self._is_signal_near():  # noqa: ASYNC110 - the end can move without notice
+                await asyncio.sleep(_ASK_AHEAD_S / 2)
+            with suppress(RaftallocError):  # The handle reports a loss by itself.
+                await ask_for_changes(self._allocation)
             await asyncio.sleep(_ASK_INTERVAL_S)
 
     def _is_signal_near(self) -> bool:

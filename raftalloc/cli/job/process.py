@@ -18,7 +18,9 @@ from raftalloc.cli.job import reaper, terminal
 from raftalloc.cli.job.workers import SparedWorkers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+type Descendants = Callable[[int], list[int]]
 
 SIGNAL_EXIT_BASE: Final = 128
 EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -40,6 +42,7 @@ class Job:
         was_sent_sigterm: Whether the job got SIGTERM from its caller or from `terminate`.
         has_timed_out: Whether the reaper killed the command because of `set_timeout`.
         exited_cpu_s: The CPU time of the processes that the reaper has waited for.
+        reports: The descriptor of the pipe from the reaper, which `poll` reads.
     """
 
     def __init__(
@@ -57,7 +60,7 @@ class Job:
         self._stop_signal = 0
         self._exit_status: int | None = None
         self._caller_ignores_reads = terminal.stop_ignoring_reads()
-        self._reaper, self._timeouts, self._reports = _start_reaper(command, environment)
+        self._reaper, self._timeouts, self.reports = _start_reaper(command, environment)
         # An inherited SIG_IGN discards exit statuses.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self.set_timeout(timeout_s)
@@ -66,7 +69,7 @@ class Job:
             self._close_pipes()
             raise OSError(self._start_error, os.strerror(self._start_error))
         os.set_blocking(self._timeouts, False)
-        os.set_blocking(self._reports, False)
+        os.set_blocking(self.reports, False)
         self._terminal = terminal.SharedTerminal(self._pid)
         self._watchdog = subprocess.Popen(
             ["/bin/sh", "-c", _WATCHDOG, str(self._pid)],
@@ -136,17 +139,22 @@ class Job:
             self._on_stop(stop_signal)
         return self._has_reaper
 
-    def process_ids(self) -> list[int]:
+    @property
+    def needs_frequent_polls(self) -> bool:
+        """Whether it is stopping or has the terminal. Otherwise `reports` is readable at each change."""
+        return self.exit_code is not None or self.was_sent_sigterm or self._terminal.was_lent
+
+    def process_ids(self, descendants: Descendants = host.descendants) -> list[int]:
         """Return the job's processes."""
         if self._has_reaper:
-            return host.descendants(self._reaper.pid)
-        return host.descendants(self._pid) if self.exit_code is None else []
+            return descendants(self._reaper.pid)
+        return descendants(self._pid) if self.exit_code is None else []
 
-    def own_process_ids(self) -> list[int]:
+    def own_process_ids(self, descendants: Descendants = host.descendants) -> list[int]:
         """Leave out the jobs of nested `run` commands, which signal and watch those themselves."""
-        pids = self.process_ids()
+        pids = self.process_ids(descendants)
         reapers = (pid for pid in pids if reaper.__name__ in host.command_line(pid))
-        nested = {pid for each in reapers for pid in host.descendants(each)}
+        nested = {pid for each in reapers for pid in descendants(each)}
         return [pid for pid in pids if pid not in nested]
 
     def close(self) -> None:
@@ -168,12 +176,12 @@ class Job:
 
     def _close_pipes(self) -> None:
         os.close(self._timeouts)
-        os.close(self._reports)
+        os.close(self.reports)
         self._reaper.wait()
 
     def _read_reports(self) -> None:
         """Apply the available reports. Each was written at once, so none is cut short."""
-        lines = os.read(self._reports, _REPORT_BYTES).decode().splitlines()
+        lines = os.read(self.reports, _REPORT_BYTES).decode().splitlines()
         if not lines:
             self._reaper.wait()
         for word, text in map(str.split, lines):

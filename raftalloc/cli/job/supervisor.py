@@ -26,6 +26,7 @@ LEFTOVER_GRACE_S: Final = 10.0
 _LEFTOVER_NOTICE_S: Final = 2.0
 _NAMES_MAX: Final = 5
 _POLL_S: Final = 0.05
+_IDLE_POLL_S: Final = 0.5
 _MOVE_POLL_S: Final = 0.5
 _LOOKUP_S: Final = 5.0
 
@@ -57,6 +58,7 @@ class Supervisor:
             allocation, lease_s=lease_s, notice_s=notice_s, survives_outage=survives_outage
         )
         self._has_moved_away = self._has_seen_termination = False
+        self._changed = asyncio.Event()
         self.stopped_by: End | None = None
 
     async def run(self, job: Job) -> None:
@@ -65,9 +67,14 @@ class Supervisor:
             asyncio.create_task(self._wait_moved_away()),
             asyncio.create_task(self._ends.watch_for_extension()),
         )
+        loop = asyncio.get_running_loop()
+        loop.add_reader(job.reports, self._changed.set)
+        self._allocation._listeners.append(self._changed.set)
         try:
             await self._supervise(job)
         finally:
+            self._allocation._listeners.remove(self._changed.set)
+            loop.remove_reader(job.reports)
             for watcher in watchers:
                 watcher.cancel()
             await asyncio.gather(*watchers, return_exceptions=True)
@@ -131,9 +138,27 @@ class Supervisor:
                 if job.exit_code is None:
                     self.stopped_by = cause
                 job.send(signal.SIGKILL)
-            await asyncio.sleep(_POLL_S)
+            await self._wait_for_change(self._poll_interval(job))
         if job.has_timed_out:
             self.stopped_by = cause
+
+    def _poll_interval(self, job: Job) -> float:
+        if job.needs_frequent_polls:
+            return _POLL_S
+        ends = self._ends.earliest(), self._ends.of_duration()
+        until_signal_s = min(end.terminate_at for end in ends) - loop_time()
+        # Each poll renews the reaper's timeout, which can be as short as the lease.
+        idle_s = min(_IDLE_POLL_S, until_signal_s, self.seconds_covered() / 4)
+        return max(_POLL_S, idle_s)
+
+    async def _wait_for_change(self, seconds: float) -> None:
+        """Wait for news of the job or the allocation, for at most that long."""
+        self._changed.clear()
+        timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            timer.cancel()
 
     def _stop(self, job: Job, end: End) -> None:
         # A command that has exited keeps its exit code, whatever it has left behind.

@@ -38,6 +38,10 @@ class SharedTerminal:
         if self._probe and signal.SIGTTIN in _survived_signals(job_group):
             os.killpg(job_group, signal.SIGCONT)  # Repeat an access that came before the probe.
 
+    @property
+    def was_lent(self) -> bool:
+        return self._listener is not None
+
     def find_ignored_access(self) -> int:
         """Return an access signal that stopped the command's children but not the command, or 0.
 

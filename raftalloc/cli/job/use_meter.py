@@ -83,7 +83,8 @@ class UseMeter:
 
         def find_cards() -> list[str]:
             allowed = ",".join(self._still_held(visible_devices))
-            return devices.other_cards_in_use(self._job.own_process_ids(), allowed)
+            pids = self._job.own_process_ids(host.sample_descendants)
+            return devices.other_cards_in_use(pids, allowed)
 
         numbers: list[str] = []
         delay_s = SAMPLE_S
@@ -105,12 +106,15 @@ class UseMeter:
     def _measure(self) -> host.ProcessUse:
         """Read the job's use. This walks its page tables, so it runs in a thread."""
         exited_cpu_s = self._job.exited_cpu_s
-        use = host.process_use(self._job.process_ids())
+        use = self._read_processes()
         memory_bytes = use.memory_bytes
         if memory_bytes / _GIB > self._peaks.get("memory", 0):
             # A fork or an exit between two reads counts shared pages twice, so confirm a new peak.
-            memory_bytes = min(memory_bytes, host.process_use(self._job.process_ids()).memory_bytes)
+            memory_bytes = min(memory_bytes, self._read_processes().memory_bytes)
         return host.ProcessUse(use.cpu_s + exited_cpu_s, memory_bytes)
+
+    def _read_processes(self) -> host.ProcessUse:
+        return host.process_use(self._job.process_ids(host.sample_descendants))
 
     async def _check_overuse(self) -> None:
         used = self._levels.get("memory", 0)
