@@ -19,6 +19,7 @@ from tools.bench.agents import agents
 from tools.bench.busy import busy
 from tools.bench.consensus import floor
 from tools.bench.core import kernel, scale
+from tools.bench.counts import counts
 from tools.bench.figures import Figures
 from tools.bench.large import gpu_reports, large
 from tools.bench.observability import analytics, audit, history, telemetry, ui
@@ -57,6 +58,7 @@ BENCHES: Final[dict[str, Bench]] = {
         floor,
         agents,
         busy,
+        counts,
         replayed,
         semaphore,
         fleet,

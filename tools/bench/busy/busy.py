@@ -9,6 +9,7 @@ An unpaced load reports a peak only together with what was saturated; see `satur
     queue           1,000 compete for 60 nodes, at the same two rates
     bystanders      10,000 tasks a minute: without a queue, and while 150 wait for GPUs, a provider or a quota
     slow_bystanders the same, while the replica has half a core; this needs root
+    ceiling         the highest rate whose p99 stays under 100 ms for 40 seconds, beside each of those queues
     shedding        200 offer twice the peak rate of a slowed replica, and count their errors by type
     fan_out         one manager gathers 2,000 waiting calls, and then 20,000
     surge           1,000 of one tenant start together beside another tenant, and then 2,000
@@ -43,7 +44,7 @@ from typing import Final
 from tools.bench.agents import agents
 from tools.bench.agents.steady import Results
 from tools.bench.busy import replica, side_effects, workload
-from tools.bench.busy.managers import bystanders, loads, maintenance, shedding
+from tools.bench.busy.managers import bystanders, ceiling, loads, maintenance, shedding
 from tools.bench.busy.replica import Load
 from tools.bench.busy.shortages import SHORTAGES
 from tools.bench.busy.simulated import stages as simulated
@@ -76,7 +77,15 @@ SURGES: Final = (1_000, 2_000)
 MANAGER_CASES: Final = ("steady", "queue", "shedding", "fan_out", "surge", "maintenance")
 SIMULATED_CASES: Final = ("state_machine", "shortages", "decisions")
 BYSTANDER_CASES: Final = ("bystanders", "slow_bystanders")
-CASES: Final = (*MANAGER_CASES, *BYSTANDER_CASES, *LOADS, "callers", "holders", *SIMULATED_CASES)
+CASES: Final = (
+    *MANAGER_CASES,
+    *BYSTANDER_CASES,
+    "ceiling",
+    *LOADS,
+    "callers",
+    "holders",
+    *SIMULATED_CASES,
+)
 _WITHOUT_BASELINE: Final = ("paced", "overload", "maintenance")
 _PACED_STAGES: Final = (
     "paced",
@@ -85,6 +94,7 @@ _PACED_STAGES: Final = (
     "queue_paced",
     *(f"beside_{queue}" for queue in bystanders.QUEUES),
 )
+_CEILING_QUEUES: Final = tuple(each for each in bystanders.QUEUES if each != bystanders.NO_QUEUE)
 _BASELINE_PREFIX: Final = "baseline_"
 
 
@@ -111,6 +121,8 @@ def _compare_case(context: Context, baseline: Path | None, case: str, run: int) 
     elif case in BYSTANDER_CASES:
         if run == 0:  # Its replicas stay up for all runs.
             _measure_bystanders(context, baseline, case)
+    elif case == "ceiling":
+        _measure_ceilings(context, baseline, run)
     elif case == "decisions":
         if baseline and run == 0:
             _compare_decisions(context, baseline)
@@ -184,6 +196,16 @@ def _measure_bystanders(context: Context, baseline: Path | None, case: str) -> N
         )
         for prefix, results in asyncio.run(measuring):
             _record(context, prefix, {f"{stage}_{queue}": results})
+
+
+def _measure_ceilings(context: Context, baseline: Path | None, run: int) -> None:
+    seconds = 2 if context.quick else ceiling.TURN_SECONDS
+    for queue in _CEILING_QUEUES[: 1 if context.quick else None]:
+        context.log(f"ceiling: beside {queue}")
+        directory = context.directory / f"{NAME}-ceiling-{queue}-{run}"
+        measuring = ceiling.measure(directory, _trees_by_prefix(baseline), queue, seconds)
+        for prefix, results in asyncio.run(measuring).items():
+            _record(context, prefix, {f"ceiling_{queue}": results})
 
 
 def _measure_baseline(context: Context, tree: Path, case: str, run: int) -> None:
@@ -286,6 +308,10 @@ def _compare_with_targets(figures: Figures) -> None:
         *(
             (f"CRITICAL latency beside {queue}", f"beside_{queue}_critical_p50", "at most 1.05")
             for queue in bystanders.QUEUES
+        ),
+        *(
+            (f"highest rate beside {queue}", f"ceiling_{queue}_rate", "at least 1.5")
+            for queue in _CEILING_QUEUES
         ),
         ("rate of batches of 100", "callers_batch_100", "at least 0.95"),
         ("rate of batches of 1,000", "callers_batch_1000", "at least 0.95"),

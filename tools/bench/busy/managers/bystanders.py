@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from raftalloc import ResourceManager
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from tools.bench.agents.generator import on_cores
 from tools.bench.agents.slow_core import half_speed
@@ -26,19 +27,30 @@ NO_QUEUE: Final = "nothing"
 QUEUES: Final = (NO_QUEUE, "provider", "gpu", "parent")
 WAITERS: Final = 150
 """About 25 of them can hold the scarce thing at once."""
-_TEAMS: Final = 10
+TEAMS: Final = 10
 _BYSTANDERS: Final = 50
 _PROBE_INTERVAL_SECONDS: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class _Side:
+class Side:
     """One tree's replica and managers, which are paused between their turns."""
 
     running: BenchCluster
     waiters: Crowd
     bystanders: Crowd
     prober: ResourceManager
+
+    async def resume(self) -> None:
+        await self.waiters.resume()
+        await self.bystanders.resume()
+
+    async def pause(self) -> int:
+        """Wait for the calls of a turn, so that a backlog does not slow the next, and count their errors."""
+        await self.waiters.pause()
+        await self.bystanders.pause()
+        await self.bystanders.wait_until(lambda record: record.running <= _BYSTANDERS)
+        return (await self.bystanders.take()).errors.total()
 
 
 async def measure(
@@ -54,14 +66,17 @@ async def measure(
     """Offer `rate` unrelated requests a second, whether or not the earlier ones were answered."""
     async with AsyncExitStack() as stack:
         sides = [
-            (label, await stack.enter_async_context(_start(directory / label, tree, queue, rate)))
+            (
+                label,
+                await stack.enter_async_context(start_side(directory / label, tree, queue, rate)),
+            )
             for label, tree in trees_by_label.items()
         ]
         measured = []
         for _ in range(runs):
             for label, side in sides:
                 with half_speed(SERVER_CORES) if halves_core else nullcontext():
-                    measured.append((label, await _measure_turn(side, seconds)))
+                    measured.append((label, await measure_turn(side, seconds)))
             sides.reverse()  # The order A B B A cancels a steady drift.
         return measured
 
@@ -70,16 +85,20 @@ async def measure(
 async def start_queue(running: BenchCluster, tree: Path, queue: str) -> AsyncIterator[Crowd]:
     """Set up the fleet, and yield the managers that compete for the scarce thing."""
     cluster = running.replicas
-    quotas, *nodes = SHORTAGES[shortage_of(queue)].setup_steps(_TEAMS)
-    async with Client(cluster.endpoints, tls=cluster.tls, timeout=120) as client:
-        await client.quotas.apply_quotas(quotas.apply_quotas)
-        await asyncio.gather(*(client.fleet.register_node(step.register_node) for step in nodes))
+    await set_up_fleet(cluster, queue)
     count = 0 if queue == NO_QUEUE else WAITERS
     with on_cores(AGENT_CORES):
         async with open_crowd(cluster, tree, count) as waiters:
-            await waiters.start("compete", shortage=shortage_of(queue), teams=_TEAMS)
+            await waiters.start("compete", shortage=shortage_of(queue), teams=TEAMS)
             await waiters.wait_until(lambda record: len(record.latencies) >= count)
             yield waiters
+
+
+async def set_up_fleet(cluster: LocalCluster, queue: str) -> None:
+    quotas, *nodes = SHORTAGES[shortage_of(queue)].setup_steps(TEAMS)
+    async with Client(cluster.endpoints, tls=cluster.tls, timeout=120) as client:
+        await client.quotas.apply_quotas(quotas.apply_quotas)
+        await asyncio.gather(*(client.fleet.register_node(step.register_node) for step in nodes))
 
 
 def shortage_of(queue: str) -> str:
@@ -88,7 +107,7 @@ def shortage_of(queue: str) -> str:
 
 
 @asynccontextmanager
-async def _start(directory: Path, tree: Path, queue: str, rate: float) -> AsyncIterator[_Side]:
+async def start_side(directory: Path, tree: Path, queue: str, rate: float) -> AsyncIterator[Side]:
     async with (
         start_replicas(directory / "cluster", tree, 1) as running,
         start_queue(running, tree, queue) as waiters,
@@ -97,28 +116,23 @@ async def _start(directory: Path, tree: Path, queue: str, rate: float) -> AsyncI
     ):
         await waiters.pause()
         await bystanders.pause()
-        interval = _BYSTANDERS / rate
-        await bystanders.start("unrelated", shortage=shortage_of(queue), interval=interval)
-        yield _Side(running, waiters, bystanders, prober)
+        await bystanders.offer(rate)
+        await bystanders.start("unrelated", shortage=shortage_of(queue))
+        yield Side(running, waiters, bystanders, prober)
 
 
-async def _measure_turn(side: _Side, seconds: float) -> Results:
+async def measure_turn(side: Side, seconds: float) -> Results:
     async def probe_after_warm_up() -> list[float]:
         await asyncio.sleep(seconds / 2)
         return await probe_critical(side.prober, seconds, _PROBE_INTERVAL_SECONDS)
 
-    await side.waiters.resume()
-    await side.bystanders.resume()
+    await side.resume()
     results, critical_seconds = await asyncio.gather(
         observe(side.running, side.bystanders, seconds), probe_after_warm_up()
     )
-    await side.waiters.pause()
-    await side.bystanders.pause()
-    # A backlog must fail its calls in this turn, and not slow the next.
-    await side.bystanders.wait_until(lambda record: record.running <= _BYSTANDERS)
-    late = await side.bystanders.take()
+    late_errors = await side.pause()
     waiters = await side.waiters.take()
-    errors = results["errors"][0] + late.errors.total() + waiters.errors.total()
+    errors = results["errors"][0] + late_errors + waiters.errors.total()
     results["errors"] = (errors, "calls")
     results["critical_p50"] = (quantiles_ms(critical_seconds)[0], "ms")
     if waiters.latencies:

@@ -31,6 +31,9 @@ class Crowd:
     async def pace(self, rate: float) -> None:
         await self.child.call("pace", rate=rate)
 
+    async def offer(self, rate: float) -> None:
+        await self.child.call("offer", rate=rate)
+
     async def saturate(self) -> None:
         await self.child.call("saturate")
 
@@ -42,14 +45,14 @@ class Crowd:
 
     async def wait_until(self, condition: Callable[[Record], bool]) -> None:
         async with asyncio.timeout(_WAIT_SECONDS):
-            await self._collect()
+            await self.collect()
             while not condition(self.record):
                 await asyncio.sleep(_POLL_SECONDS)
-                await self._collect()
+                await self.collect()
 
     async def take(self) -> Record:
         """Return the record, and begin a new one."""
-        await self._collect()
+        await self.collect()
         record = self.record
         self.record = Record()
         return record
@@ -59,7 +62,7 @@ class Crowd:
         await self.wait_until(lambda record: not record.running)
         return await self.take()
 
-    async def _collect(self) -> None:
+    async def collect(self) -> None:
         part = Record(**await self.child.call("collect"))
         self.record.grant_times += part.grant_times
         self.record.latencies += part.latencies

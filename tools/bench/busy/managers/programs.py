@@ -64,6 +64,7 @@ class Programs:
         self._has_begun = asyncio.Event()
         self._needs_prompt_replies = False
         self._is_paused = False
+        self._offered_rate = 1.0
         self._release_interval = 0.0
         self._next_release = 0.0
         self._speed_up = workload.SPEED_UP
@@ -107,11 +108,15 @@ class Programs:
                 await asyncio.sleep(rng.uniform(1, 3))
             await self._release(held)
 
-    async def unrelated(self, number: int, shortage: str, interval: float) -> None:
-        """Start a task that needs nothing scarce once per interval, whatever became of the last."""
+    async def unrelated(self, number: int, shortage: str) -> None:
+        """Start tasks that need nothing scarce at the offered rate, whatever became of the last."""
         rng = Random(number)
-        first = time.perf_counter() + interval * number / len(self._managers)
-        for due in count(first, interval):
+        due = time.perf_counter()
+        while True:
+            # Each manager has a fixed phase, so that the calls stay evenly spaced when the rate changes.
+            interval = len(self._managers) / self._offered_rate
+            phase = number / self._offered_rate
+            due = phase + interval * (round((due - phase) / interval) + 1)
             await asyncio.sleep(due - time.perf_counter())
             if not self._is_paused:
                 options = _task_options(SHORTAGES[shortage].draw_unrelated(rng, 1, number))
@@ -180,6 +185,10 @@ class Programs:
         """Let the holders of `queue` finish `rate` tasks a second, or at 0, as many as they can."""
         self._release_interval = 1 / rate if rate else 0
         self._has_begun.set()
+
+    async def _offer(self, rate: float) -> None:
+        """Set the tasks per second that the managers of `unrelated` start together."""
+        self._offered_rate = rate
 
     async def _saturate(self) -> None:
         """Also shorten the tasks, so that neither the managers' number nor the fleet limits their rate."""
