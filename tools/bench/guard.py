@@ -2,7 +2,8 @@
 
 `instructions` counts the bytecode instructions per operation in this package's functions, which is
 deterministic. It omits libraries and compiled code, so `ratios` compares each path's CPU time with
-a reference workload in the same run, taking the best of several tries. Both are checked against
+a reference workload in the same run, taking the best of several tries. `bytecodes` has the figures of
+the `counts` benchmark, which cover a whole replica and client. All are checked against
 `baselines.json`; absolute times never are.
 
 After a change that justifies its cost, update the baselines with `python -m tools.bench.guard`.
@@ -11,6 +12,7 @@ After a change that justifies its cost, update the baselines with `python -m too
 import asyncio
 import json
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +22,7 @@ import numpy as np
 
 import raftalloc
 from tools.bench import hot_paths
+from tools.bench.counts import counts
 from tools.bench.registry import Bench, Context
 
 if TYPE_CHECKING:
@@ -32,6 +35,8 @@ NAME: Final = "guard"
 BASELINES: Final = Path(__file__).with_name("baselines.json")
 INSTRUCTIONS_FACTOR: Final = 1.2
 """The allowed multiple of the baseline, which leaves room for small features."""
+BYTECODES_FACTOR: Final = 1.08
+"""These counts vary by a few percent between runs."""
 RATIO_FACTOR: Final = 2.0
 """On a busy machine, a path can slow down by half while the reference workload does not."""
 _PACKAGE: Final = str(Path(raftalloc.__file__).parent)
@@ -96,6 +101,12 @@ def instruction_counts() -> dict[str, float]:
     return {name: instructions(work) for name, work in _warm().items()}
 
 
+def bytecode_counts() -> dict[str, float]:
+    """Return the bytecodes of a grant and its release in a real replica and in the client."""
+    with tempfile.TemporaryDirectory() as directory:
+        return asyncio.run(counts.count_all(Path(directory)))
+
+
 def cpu_ratios() -> dict[str, float]:
     """Return each path's CPU time, in millionths of the reference workload's."""
     result = {name: seconds(work) for name, work in _warm().items()}
@@ -106,12 +117,14 @@ def cpu_ratios() -> dict[str, float]:
 def baselines() -> dict[str, dict[str, float]]:
     """Return the recorded CPU ratios, and the instruction counts for this version of Python."""
     recorded = json.loads(BASELINES.read_text(encoding="utf-8"))
-    return {"instructions": recorded["instructions"][VERSION], "ratios": recorded["ratios"]}
+    by_version = {kind: recorded[kind][VERSION] for kind in ("instructions", "bytecodes")}
+    return by_version | {"ratios": recorded["ratios"]}
 
 
 def record_baselines() -> None:
     recorded = json.loads(BASELINES.read_text(encoding="utf-8"))
     recorded["instructions"][VERSION] = instruction_counts()
+    recorded["bytecodes"][VERSION] = bytecode_counts()
     recorded["ratios"] = cpu_ratios()
     BASELINES.write_text(json.dumps(recorded, indent=2) + "\n", encoding="utf-8")
 
@@ -147,12 +160,18 @@ async def measure(context: Context) -> None:
         context.figures.add(NAME, f"{name}, instructions", value, "")
     for problem in exceeded("instructions", result, INSTRUCTIONS_FACTOR):
         context.log(f"more instructions than the baseline: {problem}")
+    result = await asyncio.to_thread(bytecode_counts)
+    for name, value in result.items():
+        context.figures.add(NAME, f"{name}, bytecodes", value, "")
+    for problem in exceeded("bytecodes", result, BYTECODES_FACTOR):
+        context.log(f"more bytecodes than the baseline: {problem}")
 
 
 def relate(figures: Figures) -> None:
     """Compare with the baselines."""
     recorded = baselines()
-    for kind, label in (("ratios", "relative CPU"), ("instructions", "instructions")):
+    labels = {"ratios": "relative CPU", "instructions": "instructions", "bytecodes": "bytecodes"}
+    for kind, label in labels.items():
         for name, value in recorded[kind].items():
             result = figures.median(NAME, f"{name}, {label}")
             if result is not None:

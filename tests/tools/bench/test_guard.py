@@ -19,6 +19,20 @@ def test_hot_paths_have_not_grown():
     assert not grown, "if the cost is justified, update the baselines: python -m tools.bench.guard"
 
 
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.timeout(400)
+def test_a_grant_needs_no_more_work_in_the_leader_or_the_client():
+    baselines = guard.baselines()["bytecodes"]
+    result = guard.bytecode_counts()
+    assert result.keys() == baselines.keys()
+    assert all(result[name] > baseline / 2 for name, baseline in baselines.items()), (
+        "work went uncounted"
+    )
+    grown = guard.exceeded("bytecodes", result, guard.BYTECODES_FACTOR)
+    assert not grown, "if the cost is justified, update the baselines: python -m tools.bench.guard"
+
+
 def test_instruction_count_is_repeatable_and_covers_only_the_package():
     def work(times: int) -> int:
         for _ in range(times):

@@ -4,10 +4,12 @@ import mmap
 import sys
 import time
 from pathlib import Path
+from types import CodeType
 from typing import Final
 
 _BYTES: Final = 8
 _TOOL: Final = sys.monitoring.PROFILER_ID
+_OWN_DIRECTORY: Final = str(Path(__file__).parent)
 _QUIET_SECONDS: Final = 0.002
 
 
@@ -18,11 +20,14 @@ class BytecodeCounter:
             self._cell = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
 
     def start(self) -> None:
-        """Count this process from now on, which slows it about tenfold."""
+        """Count this process from now on, apart from the benchmark's own code. This slows it tenfold."""
         cell = self._cell
 
-        def count(_code: object, _offset: int) -> None:
+        def count(code: CodeType, _offset: int) -> object:
+            if code.co_filename.startswith(_OWN_DIRECTORY):
+                return sys.monitoring.DISABLE
             cell[0] += 1
+            return None
 
         sys.monitoring.use_tool_id(_TOOL, "bytecodes")
         sys.monitoring.register_callback(_TOOL, sys.monitoring.events.INSTRUCTION, count)

@@ -2,7 +2,7 @@
 
 Unlike a time, a count repeats on any machine. It covers all threads and libraries, but no compiled code.
 The calls are made one at a time: alone, and while 150 requests compete for something that they do not need.
-Timers add work to some of them, so the result is the lowest decile.
+Timers and cache misses add work to some of them, so the result is the lowest decile.
 """
 
 import asyncio
