@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftalloc.analytics.analysis import bill_lines, idle
@@ -216,7 +216,7 @@ def analyze(
     view = view._replace(has_fleet=view.has_fleet and not selected_groups(request))
     history = History.for_request(reader, view, request, DEFAULT_PERIOD_MS)
     unpriced: Unpriced = defaultdict(float)
-    parts = list(_split_by_price(history, prices, unpriced))
+    parts = list(_split_by_price(history, prices, effective_times(prices), unpriced))
     is_by_day = DAY in (request.by, request.then_by)
     dates = {}
     if request.daily or is_by_day:
@@ -242,9 +242,12 @@ def analyze(
     groups = _rank_groups(costs, PAIRS_MAX if request.then_by and not request.daily else GROUPS_MAX)
     if is_by_day:
         groups.sort(key=lambda each: (each.group == OTHERS, each.group, each.subgroup))
-    fleet = _price_fleet(history, parts if view.has_fleet else (), prices)
-    savings = [] if selected_groups(request) else list(_usage_savings(history, parts))
-    priced = [(part, pricing.resource) for part, pricing in parts]
+    # Each part costs several queries, and most dates change only the price of a model.
+    resource_times = sorted({each.effective_ms for each in prices.prices})
+    resource_parts = list(_split_by_price(history, prices, resource_times, unpriced))
+    fleet = _price_fleet(history, resource_parts if view.has_fleet else (), prices)
+    savings = [] if selected_groups(request) else list(_usage_savings(history, resource_parts))
+    priced = [(part, pricing.resource) for part, pricing in resource_parts]
     kept = KeptNodes()
     savings += idle_savings(history, priced, kept)
     savings.sort(key=lambda each: (-each.amount, each.agent_type, each.kind))
@@ -294,7 +297,8 @@ def price_groups_over_time(
     """Return the cost of every group, however many there are, and nothing else of the report."""
     costs: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
     models: ModelCosts = defaultdict(analytics_pb2.GroupCost)
-    for part, pricing in _split_by_price(history, prices, defaultdict(float)):
+    times = effective_times(prices)
+    for part, pricing in _split_by_price(history, prices, times, defaultdict(float)):
         for (name,), cost in _price_groups(
             part, pricing, request, defaultdict(Bill), models
         ).items():
@@ -309,9 +313,9 @@ def selected_groups(request: analytics_pb2.CostRequest) -> dict[str, tuple[str]]
 
 
 def _split_by_price(
-    history: History, prices: PricesSet, unpriced: Unpriced
+    history: History, prices: PricesSet, times: Sequence[int], unpriced: Unpriced
 ) -> Iterator[tuple[History, Pricing]]:
-    for at_ms, part in history.split(effective_times(prices)):
+    for at_ms, part in history.split(times):
         if (from_ms := part.period().from_ms) != at_ms:
             history.warn(
                 f"the prices of {format_utc(at_ms)} are applied from {format_utc(from_ms)}: "

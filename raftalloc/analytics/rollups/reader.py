@@ -7,6 +7,7 @@ and the single facts of the cut slices. The work therefore depends on the number
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
 import numpy as np
@@ -242,25 +243,31 @@ class Reader:
         first_ms = day_ms if table.measure.is_level else cuts[0] - cuts[0] % HOUR_MS
         open_ms = self._writer.hour_ms
         yield from self._load(OPENING, table, day_ms, day_ms + 1)
-        for hour_ms in range(first_ms, min(cuts[-1], open_ms + 1), HOUR_MS):
-            end_ms = hour_ms + HOUR_MS
-            if hour_ms < open_ms and not _is_divided(cuts, hour_ms, end_ms - 1):
-                yield from self._load(HOUR, table, hour_ms, end_ms)
-                continue
-            for chunk in self._writer.find(SLICE, table, hour_ms, end_ms):
-                if chunk.first_ms < cuts[-1] and not _is_divided(
-                    cuts, chunk.first_ms, chunk.last_ms
-                ):
-                    yield self._read(chunk)
-            # A slice whose facts cancel out has no chunk, but part of it can still count.
-            for chunk in find_chunks(
-                self._writer.store, DETAIL, table.measure.name, hour_ms, end_ms
-            ):
-                if _is_divided(cuts, chunk.first_ms, chunk.last_ms):
-                    yield self._read(chunk)
+
+        def is_whole(hour_ms: int) -> bool:
+            return hour_ms < open_ms and not _is_divided(cuts, hour_ms, hour_ms + HOUR_MS - 1)
+
+        hours = range(first_ms, min(cuts[-1], open_ms + 1), HOUR_MS)
+        for are_whole, run in groupby(hours, is_whole):
+            starts = list(run)
+            if are_whole:
+                yield from self._load(HOUR, table, starts[0], starts[-1] + HOUR_MS)
+            else:
+                for hour_ms in starts:
+                    yield from self._pieces_of_hour(table, hour_ms, cuts)
         facts = self._writer.facts.columns(table.measure)
         if facts is not None and day_ms == self._writer.day_ms:
             yield self._writer.facts.names.frame(facts)
+
+    def _pieces_of_hour(self, table: Table, hour_ms: int, cuts: Sequence[int]) -> Iterator[Frame]:
+        end_ms = hour_ms + HOUR_MS
+        for chunk in self._writer.find(SLICE, table, hour_ms, end_ms):
+            if chunk.first_ms < cuts[-1] and not _is_divided(cuts, chunk.first_ms, chunk.last_ms):
+                yield self._read(chunk)
+        # A slice whose facts cancel out has no chunk, but part of it can still count.
+        for chunk in find_chunks(self._writer.store, DETAIL, table.measure.name, hour_ms, end_ms):
+            if _is_divided(cuts, chunk.first_ms, chunk.last_ms):
+                yield self._read(chunk)
 
     def _load(self, tier: int, table: Table, from_ms: int, until_ms: int) -> Iterator[Frame]:
         return map(self._read, self._writer.find(tier, table, from_ms, until_ms))

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import datetime
+from unittest import mock
 from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
@@ -37,6 +38,23 @@ def test_charged_idle_and_out_of_service_cost_add_up_to_the_fleet():
     found = bill(log)
     assert (found.total, found.idle, found.out_of_service) == (61, 17 + 12, 28)
     assert (found.fleet, found.overdrawn) == (116, 2)
+
+
+def test_the_dates_of_token_prices_do_not_split_the_fleets_cost():
+    def count_queries(kind_of_change):
+        changes = [(at_ms(hour * HOUR), *kind_of_change(hour)) for hour in range(1, 10)]
+        log = RecordedLog(
+            node("a", cpu=8000), allocate(cpu=6000), set_prices({"cpu": 1}, None, *changes)
+        )
+        log.at(10 * HOUR)
+        with mock.patch.object(Reader, "totals", autospec=True, side_effect=Reader.totals) as spy:
+            found = bill(log)
+        assert (found.total, found.idle, found.fleet) == (60, 20, 80)
+        return sum(call.args[1] == "capacity" for call in spy.call_args_list)
+
+    of_tokens = count_queries(lambda hour: ({}, {"openai": {"input_tokens": hour}}))
+    of_resources = count_queries(lambda hour: ({"gpu": hour}, {}))
+    assert 0 < of_tokens < of_resources / 2
 
 
 @pytest.mark.slow

@@ -121,6 +121,14 @@ def test_real_managers_get_their_grants_without_errors(run_bench, case, stage):
 
 @pytest.mark.cluster
 @pytest.mark.long
+def test_ceiling_benchmark_finds_a_rate_within_the_latency_target(run_bench):
+    figures = run_bench("busy", "--case", "ceiling")["busy"]
+    assert figures["ceiling_provider_rate"]["median"] >= 1
+    assert figures["ceiling_provider_p50"]["median"] < 100
+
+
+@pytest.mark.cluster
+@pytest.mark.long
 def test_aged_benchmark_compares_the_end_of_a_run_with_its_first_third(run_bench):
     report = run_bench("aged")
     assert report["aged"]["tasks"]["median"] == 300

@@ -24,6 +24,7 @@ from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import whatif
 from tools.bench.busy import workload
 from tools.bench.busy.shortages import COMPETING, SHORTAGES, UNRELATED
+from tools.bench.busy.simulated.driver import price_command
 from tools.bench.busy.workload import Task
 
 RATE: Final = 10_000 / 60
@@ -157,7 +158,7 @@ def start_beside_queue(shortage_name: str, waiters: int = _WAITERS) -> Cluster:
 def start_deep_queue() -> Cluster:
     """Start agents that compete for the last nodes of a full fleet. The leader limits their rate."""
     cluster = Cluster(entry_commands_max=ENTRY_COMMANDS)
-    cluster.configure(whatif.WRITE_RPCS[type(workload.PRICES)].to_command(workload.PRICES))
+    cluster.configure(price_command())
     steps = list(workload.setup_steps(workload.NODES, _START_MS))
     cluster.configure(*steps[_DEEP_OPEN_NODES : workload.NODES])
     _fill_fleet(cluster)

@@ -14,16 +14,22 @@ from raftalloc.api.v1.simulation_pb2 import WhatIfStep
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import decode_state, encode_events
 from raftalloc.core.model import commands
+from raftalloc.core.model.accounting.costs import SetPrices
 from raftalloc.core.model.events import Ended, Granted
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.state.root import RULES_VERSION, State
-from raftalloc.server.convert import whatif
+from raftalloc.server.convert import costs, whatif
 from tools.bench.busy.workload import PRICES, Task
 
 BATCH: Final = 50
 """The requests per log entry while a fleet or a queue fills."""
 _START_MS: Final = 1_800_000_000_000
 _CONVERTER: Final = whatif.StepConverter(default_policy=commands.BEST_FIT, principal="local")
+
+
+def price_command() -> SetPrices:
+    listed = costs.parse_price_list(PRICES.prices)
+    return SetPrices(listed.prices, listed.token_prices, listed.currency)
 
 
 class Driver:
@@ -66,7 +72,7 @@ class Driver:
             assert outcome.status != REJECTED, outcome.rejection
 
     def set_prices(self) -> None:
-        self.configure(whatif.WRITE_RPCS[type(PRICES)].to_command(PRICES))
+        self.configure(price_command())
 
     def submit(self, *tasks: Task) -> None:
         """Submit tasks in one entry. Only those that do not wait may be rejected."""
