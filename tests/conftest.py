@@ -16,7 +16,9 @@ from hypothesis import HealthCheck, given, settings, strategies
 
 from raftalloc.cli.replicas import ports
 from raftalloc.config import discovery
+from raftalloc.core.codec.entries import decode_entry
 from raftalloc.runtime.memory import gc_paused
+from raftalloc.service.fsm.entry_cache import EntryCache
 from tests import main_tier, rotation
 from tests.cost_report import CostReport
 from tests.isolation import WANTS_NO_COLOR, isolate_environment
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator, Iterator
     from pathlib import Path
 
+    from raftalloc.core.model.commands import Entry
 
 _CLEANUP_TIMEOUT_S = 10.0
 _CLEANUP_ITERATIONS_MAX = 10
@@ -216,6 +219,23 @@ def _closed_default_ports() -> Iterator[None]:
         host, port = closed.getsockname()
         unreachable = discovery.FoundCluster((f"{host}:{port}",), discovery.Source("default"))
         patch.setattr(discovery, "DEFAULT_CLUSTER", unreachable)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cached_entries_are_exact() -> Iterator[None]:
+    """Stop any replica in this process that applies an entry other than the one that its followers decode."""
+    decode = EntryCache.decode
+
+    def decode_and_compare(cache: EntryCache, data: bytes) -> Entry:
+        cached = cache._entry
+        entry = decode(cache, data)
+        # Unlike equality, the text tells True from 1, and a numpy number from a plain one.
+        assert entry is not cached or repr(entry) == repr(decode_entry(data))
+        return entry
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(EntryCache, "decode", decode_and_compare)
         yield
 
 

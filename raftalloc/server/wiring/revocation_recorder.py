@@ -4,7 +4,7 @@ Writes run in a thread. One that fails is logged and retried, and never stops th
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 from raftalloc.audit.revocation_files import Change, RecordedEvent
 from raftalloc.core.model.cluster import access
@@ -42,7 +42,7 @@ class RevocationRecorder:
         """A revoked token has left the state by the time that its event is observed."""
         self._note(self._access.revoked.values())
         self._is_due.set()  # The first pass also moves the files to the active key.
-        engine.observe("audit", self._on_entry)
+        engine.observe("audit", self._on_entry, access.TokenIssued, *get_args(RecordedEvent))
         engine.on_snapshot_install(engine.guard.wrap("audit", self._on_snapshot))
         self._task = asyncio.create_task(self._run(), name="revocations")
 
@@ -56,8 +56,6 @@ class RevocationRecorder:
             await asyncio.wait([task])
 
     def _on_entry(self, applied: AppliedEntry) -> None:
-        if self._engine.state.access.version != applied.index:
-            return
         events = [record.event for record in applied.events]
         issued = {each.token_id: each for each in events if isinstance(each, access.TokenIssued)}
         self._tokens.update(issued)

@@ -11,7 +11,7 @@ A revocation is archived at once, so that a restore can repeat it.
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 from raftalloc.audit.archive import SET_ASIDE_PREFIX, UNKNOWN_KEY, Blocks, Segment, owner_name
 from raftalloc.audit.chain import ChainHead
@@ -83,7 +83,7 @@ class Archiver:
         self._task: asyncio.Task[None] | None = None
         # The last archived block stays, so that the archive and the store always overlap.
         retention.hold("archive", lambda: 0 if self.problem else self._archived_index)
-        engine.observe("audit", self._note_revocations)
+        engine.observe("audit", self._note_revocations, *get_args(Revocation))
 
     @property
     def problem(self) -> str:
@@ -105,10 +105,7 @@ class Archiver:
             await asyncio.wait([task])
 
     def _note_revocations(self, applied: AppliedEntry) -> None:
-        if self._engine.state.access.version == applied.index and any(
-            isinstance(record.event, Revocation) for record in applied.events
-        ):
-            self._revoked_index = applied.index
+        self._revoked_index = applied.index
 
     async def _run(self) -> None:
         covered = None

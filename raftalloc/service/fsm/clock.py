@@ -30,6 +30,8 @@ TOLERANCE_MS: Final = 2_000
 SLEW_RATE: Final = 0.1
 """The fraction by which a slewing clock runs slower. Leases and rate limits slow down with it."""
 GRACE_MS: Final = 5_000
+RECHECK_MS: Final = 100
+"""A clock that needs no correction is not compared again for this long, by the local wall clock."""
 
 
 class ClusterClock:
@@ -45,6 +47,8 @@ class ClusterClock:
         self._last_heartbeat_ms = self._grace_ms = 0
         self._floor_ms = 0
         self._confirmed_term = 0
+        self._correct_at_ms: int | None = None
+        """The local wall time at which cluster time last needed no correction."""
 
     @property
     def is_cold(self) -> bool:
@@ -108,7 +112,15 @@ class ClusterClock:
 
     def correct(self) -> int:
         """Adjust the leader's slew, and return the forward step that is due, or 0."""
-        offset_ms = self.offset_ms() or 0
+        # The wall clock also shows a jump or a suspended machine, so the next entry notices those.
+        wall_ms = self._clock.wall_ms()
+        if self._correct_at_ms is not None and abs(wall_ms - self._correct_at_ms) < RECHECK_MS:
+            return 0
+        offset_ms = self.offset_ms()
+        if offset_ms is None:
+            offset_ms = 0
+        elif abs(offset_ms) <= TOLERANCE_MS:
+            self._correct_at_ms = wall_ms
         if self._slew_ms or offset_ms > TOLERANCE_MS:
             now = self._clock.monotonic()
             self._base_ms = self._time_at(now)
@@ -152,6 +164,7 @@ class ClusterClock:
 
     def _set_base(self, at_ms: int) -> None:
         self._base_ms, self._base_monotonic, self._slew_ms = at_ms, self._clock.monotonic(), 0
+        self._correct_at_ms = None
 
     def _estimate_ms(self) -> int:
         return int(self._time_at(self._clock.monotonic()))

@@ -37,6 +37,7 @@ from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.service.fsm.command_cost import CommandCost
+from raftalloc.service.fsm.entry_cache import EntryCache
 from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
 from raftalloc.service.fsm.failures import EncodingFailed, EntryFailed
 from raftalloc.service.fsm.gate import Gate
@@ -44,11 +45,12 @@ from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, recover
 from raftalloc.service.fsm.replay import ReplayCost, has_many_batches
 from raftalloc.service.fsm.snapshotter import DEFAULT_PACING, Pacing, Snapshotter
+from raftalloc.service.fsm.subscribers import Subscribers
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.observers import ObserverGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence, Set
+    from collections.abc import Callable, Container, Sequence
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
@@ -161,6 +163,7 @@ class Engine:
         self.has_urgent_calls: Callable[[], bool] = lambda: False
         """Whether a call is in flight that encoding a large entry should not delay."""
         self.command_cost = CommandCost()
+        self.entry_cache = EntryCache()
         self.guard = guard or ObserverGuard()
         self._store = store
         self._replica_id = replica_id
@@ -175,7 +178,7 @@ class Engine:
         self._queue_bytes = 0
         self._queued = asyncio.Event()
         self._progress = asyncio.Event()
-        self._subscribers: list[tuple[Callable[[AppliedEntry], None], Set[type[Event]]]] = []
+        self._subscribers = Subscribers()
         self._install_subscribers: list[Callable[[], None]] = []
         self._drainer: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
@@ -288,7 +291,7 @@ class Engine:
 
     def _apply(self, index: int, data: bytes) -> AppliedEntry:
         try:
-            entry = entries.decode_entry(data)
+            entry = self.entry_cache.decode(data)
         except ValueError as error:
             raise ReplicaFailed(
                 f"log entry {index} cannot be read by this version ({error}); "
@@ -296,7 +299,7 @@ class Engine:
             ) from error
         started = thread_time()
         try:
-            applied = machine.apply(self.state, entry, index)
+            applied = machine.apply(self._state, entry, index)
         except NewerRules as error:
             raise ReplicaFailed(
                 f"log entry {index}: {error}; install the version that the other replicas run"
@@ -339,14 +342,12 @@ class Engine:
         elif self._encode_timer is None:
             self._encode_after(ENCODE_DELAY_SECONDS)
         replay_too_slow = not self._pending_snapshots and self._replay_cost.needs_snapshot(
-            self.state.live_count()
+            self._state.live_count()
         )
         if (applied.index >= self._snapshot_due_index or replay_too_slow) and self.snapshot_fits():
             self._queue_snapshot()
-        present = _event_types(applied.events)
-        for subscriber, wanted in self._subscribers:
-            if not (wanted and wanted.isdisjoint(present)):
-                subscriber(applied)
+        for subscriber in self._subscribers.select(_event_types(applied.events)):
+            subscriber(applied)
         return applied
 
     def encode_applied(self) -> None:
@@ -413,9 +414,7 @@ class Engine:
         An exception stops the replica. Use `observe` unless correctness depends on the callback, as it does for
         timers and divergence checks.
         """
-        subscription = callback, frozenset(event_types)
-        self._subscribers.append(subscription)
-        return lambda: self._subscribers.remove(subscription)
+        return self._subscribers.add(callback, frozenset(event_types))
 
     def on_snapshot_install(self, callback: Callable[[], None]) -> None:
         """Register a callback for when a peer's snapshot replaces the state, bypassing entries."""
@@ -562,7 +561,7 @@ class Engine:
         """Collect allocations for the response. Only the proposing replica has waiting callers."""
         if entry.proposer != self._replica_id:
             return NO_GRANTS
-        return Grants.capture(self.state, affected_ids_by_outcome(entry.envelopes, outcomes))
+        return Grants.capture(self._state, affected_ids_by_outcome(entry.envelopes, outcomes))
 
     async def _drain(self) -> None:
         """Write queued blocks and snapshots to the store in order."""
@@ -637,10 +636,10 @@ class Engine:
             raise ReplicaFailed(f"the replica has stopped: {self._failure}") from self._failure
 
 
-def _event_types(events: Sequence[EventRecord]) -> set[type[Event]]:
+def _event_types(events: Sequence[EventRecord]) -> frozenset[type[Event]]:
     if isinstance(events, EventColumns):
-        return set(count_types(events))
-    return {type(record.event) for record in events}
+        return frozenset(count_types(events))
+    return frozenset([type(record.event) for record in events])
 
 
 def affected_ids(command: Command, outcome: Outcome) -> range:

@@ -37,6 +37,8 @@ logger = get_logger(__name__)
 
 CHECK_INTERVAL_SECONDS: Final = 0.02
 """Minimum interval between checks, which bounds how late a newly created deadline can fire."""
+BUSY_CHECKS: Final = 4
+"""Checks of the deadlines alone between two full checks, while entries keep arriving."""
 RETRY_SECONDS: Final = 0.1
 """Interval between attempts to commit `TakeLead` after winning an election."""
 IDLE_SECONDS: Final = 1.0
@@ -204,15 +206,26 @@ class Ticker:
                 if self._check_leadership():
                     self._warn_if_time_is_ahead()
                     await self._propose_due()
-                    # Limit the check rate, since every applied entry wakes the loop.
-                    await self._clock.sleep(CHECK_INTERVAL_SECONDS)
+                    await self._wait_for_next_check()
                 else:
                     self._proposer.establish_leadership()
-                await self._sleep(self._due_in())
+                    await self._sleep(self._due_in())
         except ReplicaFailed:
             return  # The failure has already been reported.
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._engine.fail(error)
+
+    async def _wait_for_next_check(self) -> None:
+        """Wait for a deadline or an entry. A busy leader polls, so that its entries wake nothing."""
+        index = self._engine.index
+        await self._clock.sleep(CHECK_INTERVAL_SECONDS)
+        is_busy = self._engine.index != index
+        for _ in range(BUSY_CHECKS):
+            seconds = self._due_in()
+            if not is_busy or seconds < CHECK_INTERVAL_SECONDS:
+                await self._sleep(seconds)
+                return
+            await self._clock.sleep(CHECK_INTERVAL_SECONDS)
 
     async def _sleep(self, seconds: float) -> None:
         """Sleep for `seconds` or until `wake` is called."""

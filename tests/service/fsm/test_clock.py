@@ -146,6 +146,27 @@ def test_step_is_published_only_after_its_entry_commits():
     assert cluster_clock.published_ms(1) == NOW_MS + DAY_MS
 
 
+@pytest.mark.parametrize("jump_ms", [10_000, DAY_MS])
+def test_a_jump_of_the_wall_clock_is_noticed_at_once(jump_ms):
+    clock = FakeClock(NOW_MS)
+    cluster_clock = ClusterClock(clock)
+    cluster_clock.begin_leadership(NOW_MS)
+    assert cluster_clock.correct() == 0
+    clock.wall += jump_ms
+    assert [cluster_clock.correct(), cluster_clock.correct()] == [jump_ms] * 2
+
+
+def test_a_correct_clock_is_compared_with_the_peers_again_soon():
+    clock, cluster_clock = one_of_three(NOW_MS, n2=NOW_MS, n3=NOW_MS)
+    cluster_clock.begin_leadership(NOW_MS)
+    assert cluster_clock.correct() == 0
+    for name in "n2", "n3":
+        cluster_clock.wall_clocks.record(name, NOW_MS + DAY_MS)
+    assert cluster_clock.correct() == 0
+    clock.now, clock.wall = clock.now + 0.125, clock.wall + 125
+    assert cluster_clock.correct() == DAY_MS
+
+
 def test_time_that_is_ahead_slews_to_the_wall_clock():
     clock = FakeClock(NOW_MS)
     cluster_clock = ClusterClock(clock)

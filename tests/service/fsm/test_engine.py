@@ -206,6 +206,21 @@ def test_a_subscriber_with_event_types_receives_only_entries_that_have_one(run: 
     run(scenario())
 
 
+def test_a_later_subscriber_receives_entries_like_the_earlier_ones(run: Run):
+    async def scenario() -> None:
+        replica = await Replica().open()
+        fill(replica, [3, 4])
+        received: list[int] = []
+        unsubscribe = replica.engine.subscribe(lambda decided: received.append(decided.index))
+        fill(replica, [5])
+        unsubscribe()
+        fill(replica, [6])
+        assert received == [5]
+        await replica.close()
+
+    run(scenario())
+
+
 def test_only_the_proposer_collects_granted_and_renewed_allocations(run: Run):
     async def scenario() -> None:
         replica = await Replica().open()

@@ -69,6 +69,25 @@ def test_a_duration_ends_on_time_by_a_tick(run: Run):
     run(scenario())
 
 
+@pytest.mark.parametrize("busy_ms", range(10, 130, 20))
+def test_a_busy_leader_checks_less_but_meets_a_new_deadline(run: Run, busy_ms: int):
+    async def scenario() -> None:
+        replica = await TickingReplica().open()
+        checks: list[int] = []
+        replica.ticker._needs_tick = lambda now_ms: bool(checks.append(now_ms))
+        await replica.submit(node())
+        for _ in range(0, 400 + busy_ms, 10):
+            await replica.submit(node())
+            await replica.clock.advance(0.01)
+        assert len(checks) <= 12, "a check after each interval would make more than 20"
+        await replica.submit(cpu_request(duration_ms=25))
+        await replica.clock.advance(0.03, step=0.001)
+        assert replica.engine.state.live_count() == 0
+        await replica.close()
+
+    run(scenario())
+
+
 def test_log_time_lags_at_most_a_second_while_leases_exist(run: Run):
     async def scenario() -> None:
         replica = await TickingReplica().open()
