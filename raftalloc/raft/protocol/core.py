@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from raftalloc.raft.transport.base import Message, Transport
     from raftalloc.raft.wal.journal import Journal
 
+UPKEEP_SECONDS: Final = 0.01
+"""Minimum interval between the checks that no caller waits for."""
 DEADLINE_SLACK_SECONDS: Final = 0.001
 GRACE_HEARTBEATS: Final = 4
 """Heartbeat intervals to wait for peers after a local stall before acting on a timeout."""
@@ -284,8 +286,7 @@ class RaftCore:
         now = raft.now()
         is_upkeep_due = now >= self._upkeep_at or now >= raft.due_at
         if is_upkeep_due:
-            # No caller waits for these checks, so a busy replica makes them as often as an idle one.
-            self._upkeep_at = now + raft.heartbeat_seconds
+            self._upkeep_at = now + UPKEEP_SECONDS
             self.bootstrap.send_greetings()
             self.snapshot_sender.expire_transfers()
         if not raft.is_leader:
