@@ -15,6 +15,7 @@ that were free at the time read as zero.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -102,9 +103,8 @@ class Table:
         """Free a row, zeroing it as `clear` does, so that equal states encode to equal bytes."""
         if self._snapshots:
             self.before_write(row)
-        for cells in self._plain:
-            if cells[row]:
-                cells[row] = 0
+        for cells in filter(itemgetter(row), self._plain):
+            cells[row] = 0
         for cells in self._wide:
             for lane in range(used_width):
                 cells[row, lane] = 0

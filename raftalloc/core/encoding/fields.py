@@ -115,7 +115,7 @@ class FieldType:
             IndexError for an invalid string index.
         widths: Integers per list item, for each stream after the first.
         is_parsed: Whether the strings are serialized values, which may fail to parse.
-        pack_one: A shortcut for the packed streams of a single value, if there is one.
+        pack_one: Returns the packed streams of a single value. Integers and strings need none.
         unpack_one: A shortcut for a single value that is packed as one non-negative integer.
     """
 
@@ -202,6 +202,10 @@ def _split_string_pairs(
 ) -> list[Numbers]:
     words = chain.from_iterable(chain.from_iterable(values))
     return [list(map(len, values)), list(map(strings.intern, words))]
+
+
+def _pack_string_pairs(pairs: tuple[tuple[str, str], ...], intern: Intern) -> list[Any]:
+    return [len(pairs), pack_short(*map(intern, chain.from_iterable(pairs)))]
 
 
 def _join_string_pairs(
@@ -299,7 +303,7 @@ FIELD_TYPES: dict[Any, FieldType] = {
         (False, True), _split_string_tuples, _join_string_tuples, (1,), pack_one=_pack_strings
     ),
     tuple[tuple[str, str], ...]: FieldType(
-        (False, True), _split_string_pairs, _join_string_pairs, (2,)
+        (False, True), _split_string_pairs, _join_string_pairs, (2,), pack_one=_pack_string_pairs
     ),
     tuple[Constraint, ...]: _serialized_type(_serialize_constraints, _parse_constraints),
     PlacementSpec: _nested_type(PlacementSpec),

@@ -9,8 +9,8 @@ import dataclasses
 import typing
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
-from operator import attrgetter
+from itertools import compress, repeat
+from operator import attrgetter, countOf, ne
 from typing import Any
 
 import msgpack
@@ -124,6 +124,12 @@ class Layout:
         self._required_count = sum(field.default is dataclasses.MISSING for field in self.fields)
         self._hints = tuple(hints[field.name] for field in self.fields)
         self.defaults = tuple(field.default for field in self.fields)
+        self._is_integer = [hint is int for hint in self._hints]
+        self._packers = [
+            (position, field.type.pack_one)
+            for position, field in enumerate(self.fields)
+            if not self._is_integer[position]
+        ]
         can_bypass_init = hasattr(record_type, "__slots__") and not hasattr(
             record_type, "__post_init__"
         )
@@ -163,26 +169,18 @@ class Layout:
     def _pack_one(self, record: Record, strings: StringTableBuilder) -> list[Any]:
         """Encode a single record, the common case, in which an integer is its own column."""
         values = self.row(record)
+        differs_from_default = map(ne, reversed(values), reversed(self.defaults))
+        used = next(compress(range(len(values), 0, -1), differs_from_default), 0)
+        columns = list(values[:used])
+        if not _are_int64(list(compress(columns, self._is_integer))):
+            return self._pack_few(list(zip(columns)), strings)  # It converts or rejects them.
         intern = strings.intern
-        if values == self.defaults:
-            return []
-        used = len(values)
-        defaults = self.defaults
-        # Comparing nested records is slow, so test identity first.
-        while used and (
-            values[used - 1] is defaults[used - 1] or values[used - 1] == defaults[used - 1]
-        ):
-            used -= 1
-        return [
-            value
-            if type(value) is int and INT64_MIN <= value <= INT64_MAX
-            else intern(value)
-            if type(value) is str
-            else field.type.pack_one(value, intern)
-            if field.type.pack_one
-            else field.pack((value,), strings)
-            for value, field in zip(values[:used], self.fields)  # noqa: B905 - `strict` is slow
-        ]
+        for position, pack_one in self._packers:
+            if position >= used:
+                break
+            value = columns[position]
+            columns[position] = pack_one(value, intern) if pack_one else intern(value)
+        return columns
 
     def values(self, records: Sequence[Record]) -> list[Sequence[Any]]:
         """Transpose records into one sequence of values per field."""
@@ -259,6 +257,13 @@ class Layout:
         for setter, column in zip(self._setters, values, strict=True):
             deque(map(setter, records, column, strict=True), maxlen=0)
         return records
+
+
+def _are_int64(values: list[Any]) -> bool:
+    """Return whether all values are plain integers that a column can hold."""
+    if countOf(map(type, values), int) < len(values):
+        return False
+    return not values or (min(values) >= INT64_MIN and max(values) <= INT64_MAX)
 
 
 class UnionLayout:

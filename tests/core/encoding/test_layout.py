@@ -73,6 +73,19 @@ def test_few_records_pack_like_their_fields(records):
     assert strings.table == expected_strings.table
 
 
+@pytest.mark.parametrize("number", [np.int64(1), True])
+def test_single_record_stores_a_plain_integer(number):
+    record = AllTypes(number, False, "", (), (), ())
+    column, *_ = Layout(AllTypes).pack([record], StringTableBuilder())
+    assert (type(column), column) == (int, 1)
+
+
+@pytest.mark.parametrize("number", [1 << 63, -(1 << 63) - 1])
+def test_single_record_rejects_an_integer_beyond_int64(number):
+    with pytest.raises(OverflowError):
+        Layout(AllTypes).pack([AllTypes(number, False, "", (), (), ())], StringTableBuilder())
+
+
 @given(st.lists(st.sampled_from([commands.Tick(), commands.Cordon("n"), commands.OpenSession()])))
 def test_records_of_several_types_keep_their_order(records):
     family = UnionLayout((commands.Cordon, commands.Tick, commands.OpenSession))
