@@ -107,7 +107,7 @@ def refresh(state: State) -> None:
     found = _find_sole_users(state)
     history = _uncontested_history(state, found)
     if history != cache.uncontested_history or changes_shares(state, cache.sole_users, found):
-        cache.clear()
+        cache.clear_shares()
         cache.has_contest_changed = True
     cache.sole_users = found
     cache.uncontested_history = history

@@ -20,7 +20,7 @@ Three tests recur:
     capacity.planned_starts is None               the caller has accounted for the future; check nothing
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -33,6 +33,7 @@ from raftalloc.core.placement.fragmentation import least_fragmenting_device
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import TimePoint, booked_profile, spare_table, time_points
 from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS
+from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
@@ -224,17 +225,20 @@ def _fits_without_gpus(
     node_id = state.fleet.ids[row]
     free_now = state.fleet.matrix.free
     plans = capacity.planned_starts
-    if capacity.free is free_now and plans is not None and not plans.on_supplier(node_id):
-        # With no plans and no tentative members, the cached profile is all that matters.
+    if capacity.free is free_now and plans is not None:
         if not state.reservations.any_upcoming_on(node_id):
-            return True
-        times, free, _ = booked_profile(state, row)
-        # `free` has one entry per reservation start. If none precedes the end, the member fits.
-        before_end = free[: times.searchsorted(end_ms or FOREVER_MS)]
-        return all(
-            min(before_end[:, column].tolist(), default=amount) >= amount
-            for column, amount in demand.node_parts
-        )
+            possible = plans.possible_on_supplier(node_id)
+            if not possible or _has_room_beside(state, row, demand, possible):
+                return True
+        elif not plans.on_supplier(node_id):
+            # With no plans and no tentative members, the cached profile is all that matters.
+            times, free, _ = booked_profile(state, row)
+            # `free` has one entry per reservation start. If none precedes the end, the member fits.
+            before_end = free[: times.searchsorted(end_ms or FOREVER_MS)]
+            return all(
+                min(before_end[:, column].tolist(), default=amount) >= amount
+                for column, amount in demand.node_parts
+            )
     # Tentatively placed members also occupy the node until `end_ms`.
     needs = []
     for column, amount in demand.node_parts:
@@ -252,6 +256,24 @@ def _fits_without_gpus(
                 remaining -= planned.amounts[node_id].get(kind, 0)
             if remaining < 0:
                 return False
+    return True
+
+
+def _has_room_beside(state: State, row: int, demand: Demand, plans: Sequence[PlannedStart]) -> bool:
+    """Return True if a node has room for a member and all of these plans, so that no rank matters.
+
+    Without reservations, its free capacity only grows, and so the present suffices to tell.
+    """
+    node_id = state.fleet.ids[row]
+    if state.reservations.on_supplier(node_id):
+        return False
+    work.spend(len(plans))
+    planned = [plan.amounts[node_id] for plan in plans]
+    for column, amount in demand.node_parts:
+        kind = state.kinds.names[column]
+        kept = sum(amounts.get(kind, 0) for amounts in planned)
+        if state.fleet.matrix.free.item(row, column) < amount + kept:
+            return False
     return True
 
 

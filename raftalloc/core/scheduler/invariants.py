@@ -44,7 +44,10 @@ def _check_blockers(state: State) -> Iterator[str]:
     kept = state.caches.blockers
     if isinstance(kept, Blockers) and kept.describes(state.queue.buckets):
         fresh = Blockers(state.queue.buckets)
-        summaries = [(each.counts, each.quota_rows, each.least_needs) for each in (kept, fresh)]
+        summaries = [
+            (each.counts, each.quota_rows, each.least_needs, each.least_provider_needs)
+            for each in (kept, fresh)
+        ]
         if summaries[0] != summaries[1]:
             yield "the summary of the queue's blockers is stale"
 

@@ -11,7 +11,9 @@ from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.model.rules import RULES_8
 from raftalloc.core.scheduler import admission
 from raftalloc.core.scheduler.backfill import lane_scan, shapes
+from raftalloc.core.scheduler.order.pairs import QueueRank
 from raftalloc.core.scheduler.order.ranking_resources.index import RankingResourceIndex
+from raftalloc.core.state.quotas.shares import ShareCache
 from tests.core.support.commands import allocate, node, provider, quota
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 
@@ -86,6 +88,52 @@ def test_waiter_starts_on_time_beside_unrelated_work(shortage):
         grant_and_release(harness)
     harness.advance(HOUR)
     assert first_id in harness.values(Granted, "request_id")
+
+
+def start_sole_users_queue(**options):
+    """Return a fleet whose only user waits for an API of which too little is free, and has a plan."""
+    fleet = node("n0", cpu=8), provider("llm", api_quota=3)
+    harness = Harness(*fleet, quota("department"), quota("other"), **options)
+    harness.submit(*(quota(team, "department") for team in TEAMS))
+    harness.submit(allocate("vision", duration_ms=HOUR, api_quota=1, cpu=1))
+    harness.submit(*(allocate(team, wait_ms=DAY, api_quota=3, cpu=2) for team in TEAMS))
+    harness.submit(allocate("speech", priority=LOW, duration_ms=MINUTE, api_quota=1, cpu=1))
+    assert harness.events(Promised)
+    return harness
+
+
+@pytest.mark.parametrize(
+    "function",
+    [(contested, "_common_positions"), (admission._AdmissionPass, "run"), (QueueRank, "is_behind")],
+    ids=lambda function: function[1],
+)
+def test_only_rival_comes_and_goes_without_queue_work(function, monkeypatch):
+    harness = start_sole_users_queue(replicas=None)
+    for _ in range(2):
+        grant_and_release(harness)
+    calls = count_calls(monkeypatch, [function, (ShareCache, "clear_shares")])
+    grant_and_release(harness)
+    assert calls == {"ShareCache.clear_shares": 2}
+
+
+def test_release_of_exactly_the_least_need_starts_a_waiter():
+    harness = Harness(provider("llm", api_quota=5))
+    held = [harness.submit(allocate("holder", api_quota=1)).subject for _ in range(5)]
+    harness.submit(allocate("waiter", api_quota=5, wait_ms=DAY))
+    small = harness.submit(allocate("waiter", api_quota=2, wait_ms=DAY)).subject
+    harness.release(held[0])
+    assert small in harness.state.queue.requests
+    harness.release(held[1])
+    assert small not in harness.state.queue.requests
+
+
+@pytest.mark.parametrize(("cores", "is_granted"), [(5, True), (6, False)])
+def test_grant_leaves_a_plan_its_cores(cores, is_granted):
+    harness = start_sole_users_queue()
+    harness.advance(2 * MINUTE)
+    harness.submit(allocate("vision", priority=LOW, cpu=1))
+    outcome = harness.submit(allocate("other", priority=LOW, cpu=cores))
+    assert (outcome.rejection is None) == is_granted
 
 
 def plans_after_a_grant_of_cores(cores, **options):

@@ -48,6 +48,9 @@ class _Prefix:
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         return list(filter(self.includes, self.protected.on_supplier(node_id)))
 
+    def possible_on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
+        return self.protected.possible_on_supplier(node_id)
+
 
 def check_held(
     state: State, queued: Queued, demand: Demand, extra_starts: tuple[PlannedStart, ...] = ()

@@ -48,14 +48,20 @@ class ProtectedStarts:
         """Return the protected starts that use a node or provider."""
         protected = self._by_node.get(node_id)
         if protected is None:
-            plans = list(self._state.planned_starts.on_supplier(node_id))
-            plans += [plan for plan in self._extra_starts if node_id in plan.amounts]
-            protected = [plan for plan in plans if self.includes_capacity(plan)]
+            protected = list(filter(self.includes_capacity, self._plans_on(node_id)))
             if protected and not self._state.fleet.is_node[self._state.fleet.row(node_id)]:
                 protected = list(map(self._binding_part, protected))
             protected += self._wait_holds_on(node_id)
             self._by_node[node_id] = protected
         return protected
+
+    def possible_on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
+        """Return `on_supplier` as if the request ranked behind every other."""
+        return self._plans_on(node_id) + self._wait_holds_on(node_id)
+
+    def _plans_on(self, node_id: str) -> list[PlannedStart]:
+        extra = [plan for plan in self._extra_starts if node_id in plan.amounts]
+        return [*self._state.planned_starts.on_supplier(node_id), *extra]
 
     def _binding_part(self, plan: PlannedStart) -> PlannedStart:
         """Return a plan without the spare kinds that the request may use."""

@@ -8,7 +8,8 @@ from functools import cached_property
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.state.queue.buckets import CAPACITY, QUOTA_KEPT, UNKNOWN, QueueBuckets
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.state.queue.buckets import CAPACITY, PROVIDER, QUOTA_KEPT, UNKNOWN, QueueBuckets
 from raftalloc.core.state.root import State
 
 _KIND_SETS_MAX = 8
@@ -52,9 +53,27 @@ class Blockers:
             least_needs.append([pair for pair in zip(kinds, least, strict=True) if pair[1]])
         return least_needs
 
+    @cached_property
+    def least_provider_needs(self) -> list[tuple[int, int]]:
+        """For each kind that a bucket may lack of providers, the least that one needs, by column."""
+        needs = self.buckets.provider_needs(self._lacking_room)
+        work.spend(10 + needs.size // 200)
+        columns = needs.any(axis=0).nonzero()[0].tolist()
+        return [(each, int(needs[needs[:, each] > 0, each].min())) for each in columns]
+
+    @cached_property
+    def awaits_with_alternatives(self) -> bool:
+        return bool(np.count_nonzero(self.buckets.has_alternatives[self._lacking_room]))
+
+    @cached_property
+    def _lacking_room(self) -> Column:
+        status = self.buckets.status
+        work.spend(5 + len(status) // 200)
+        return ((status == PROVIDER) | (status == CAPACITY)).nonzero()[0]
+
 
 def may_wake_bucket(state: State) -> bool:
-    """Return False if `Candidates` would select no bucket. Requires the rule `total_order`."""
+    """Return False if no bucket that `Candidates` would select can start. Requires the rule `total_order`."""
     freed = state.freed
     if freed.everything:
         return True
@@ -79,7 +98,11 @@ def _may_serve(state: State, blockers: Blockers, row: int) -> bool:
     """Return whether a freed node or provider may have what some bucket lacks."""
     matrix = state.fleet.matrix
     if not state.fleet.is_node.item(row):
-        return bool(np.count_nonzero(blockers.buckets.unblocked_by_provider(matrix.capacity[row])))
+        if blockers.awaits_with_alternatives:  # The recorded needs do not cover those.
+            woken = blockers.buckets.unblocked_by_provider(matrix.capacity[row])
+            return bool(np.count_nonzero(woken))
+        needs = blockers.least_provider_needs
+        return any(matrix.free.item(row, column) >= amount for column, amount in needs)
     for needs in blockers.least_needs if blockers.counts[CAPACITY] else ():
         for column, amount in needs:
             if matrix.free.item(row, column) < amount:

@@ -23,12 +23,17 @@ class ProtectedStarts(Protocol):
     def on_supplier(self, node_id: str, /) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
 
+    def possible_on_supplier(self, node_id: str, /) -> Sequence[PlannedStart]:
+        """Return at least those plans, without the cost of ranking their requests."""
+
 
 class NoPlannedStarts:
     """An empty `ProtectedStarts`."""
 
     def on_supplier(self, _node_id: str, /) -> Sequence[PlannedStart]:
         return ()
+
+    possible_on_supplier = on_supplier
 
 
 NO_PLANNED_STARTS = NoPlannedStarts()
@@ -42,6 +47,8 @@ class SelectedStarts:
 
     def on_supplier(self, node_id: str, /) -> Sequence[PlannedStart]:
         return [plan for plan in self._plans if node_id in plan.amounts]
+
+    possible_on_supplier = on_supplier
 
 
 class PlannedStarts:
@@ -138,6 +145,8 @@ class PlannedStarts:
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
         return [self.by_id[request_id] for request_id in self._by_supplier.get(node_id, ())]
+
+    possible_on_supplier = on_supplier
 
     def suppliers(self) -> Collection[str]:
         """Return the nodes and providers that some plan uses, in no particular order."""
