@@ -3,7 +3,7 @@
 Commands are immutable and exclude the principal and idempotency fields, so equal bytes give equal
 commands. The exception is the agent type, which is matched against the quotas that the caller may
 use. The key therefore includes those quotas, and a change of quotas or rules empties the cache.
-A local request also depends on the fleet, so a change of the fleet empties a cache that has seen one.
+A local request also depends on the fleet and the kinds, so a change of either empties a cache that has seen one.
 
 Invalid requests are not cached, so a hit needs no validation. A request is cached on its second use,
 so that names which never recur do not fill the cache. There are two levels:
@@ -84,7 +84,8 @@ class RequestCache:
         `within` names the quota subtrees to which the caller is confined. Empty means all quotas.
         """
         versions = state.rules_version, state.quotas.version, named_types(state)
-        fleet_version = state.fleet, state.fleet.version  # A restored fleet counts from zero.
+        # A restored fleet counts from zero.
+        fleet_version = state.fleet, state.fleet.version, state.kinds.scopes, (*state.kinds.names,)
         may_be_misplaced = self._has_local_requests and fleet_version != self._fleet_version
         if versions != self._versions or may_be_misplaced:
             self._commands.clear()

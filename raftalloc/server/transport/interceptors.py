@@ -94,7 +94,10 @@ class CallInterceptor:
             max_seconds = max(max_seconds, LONG_CALL_SECONDS_MAX)
         if call.timeout_seconds is None or call.timeout_seconds > max_seconds:
             call.timeout_seconds = max_seconds
-        self._add_load(call, int(not rpc.long_poll), bulk_bytes)
+        if not rpc.long_poll:
+            self._calls.add(call.sender, 1)
+        if bulk_bytes:
+            self._bulk_bytes.add(call.sender, bulk_bytes)
         code = "CANCELLED"
         try:
             yield
@@ -103,8 +106,10 @@ class CallInterceptor:
             code = self._record_failure(rpc, call, error)
             raise
         finally:
-            is_load = not rpc.long_poll and call.held_at is None
-            self._add_load(call, -int(is_load), -bulk_bytes)
+            if not rpc.long_poll and call.held_at is None:
+                self._calls.add(call.sender, -1)
+            if bulk_bytes:
+                self._bulk_bytes.add(call.sender, -bulk_bytes)
             self._finish(rpc, call, code)
 
     async def stream[Response](
@@ -114,7 +119,7 @@ class CallInterceptor:
         self._check(self._calls, call, 1, lambda: MEDIUM)
         is_watch = rpc.name.startswith("Events/Watch")
         self._admit(call)
-        self._add_load(call, int(not is_watch))
+        self._calls.add(call.sender, int(not is_watch))
         code = "CANCELLED"
         try:
             async with aclosing(work):
@@ -125,13 +130,13 @@ class CallInterceptor:
             code = self._record_failure(rpc, call, error)
             raise
         finally:
-            self._add_load(call, -int(not is_watch))
+            self._calls.add(call.sender, -int(not is_watch))
             self._finish(rpc, call, code)
 
     def record_held_reply(self, call: Call) -> None:
         """Stop counting and timing a call that only waits, or a queue would look like an overload."""
         call.held_at = self._clock.monotonic()
-        self._add_load(call, -1)
+        self._calls.add(call.sender, -1)
 
     def limit_forwarded_wait(self, call: Call) -> None:
         """Let the leader hold a reply only far below the call limit, since a follower counts it as load."""
@@ -147,11 +152,6 @@ class CallInterceptor:
         """Return an id for a request or stream, distinct from those of other replicas."""
         self._count += 1
         return f"{self._prefix}-{self._count}"
-
-    def _add_load(self, call: Call, calls: int, bulk_bytes: int = 0) -> None:
-        self._calls.add(call.sender, calls)
-        if bulk_bytes:
-            self._bulk_bytes.add(call.sender, bulk_bytes)
 
     def _check(self, load: Load, call: Call, amount: int, get_rank: Callable[[], int]) -> None:
         """Raise Overloaded if a call that adds `amount` to a load must be shed."""

@@ -389,7 +389,9 @@ def _reply_delay(call: Call) -> float:
 @lru_cache(maxsize=16)
 def _encode_trailers(*trailing: tuple[str, str | bytes]) -> bytes:
     """Encode a result that has only trailers, which the calls of one entry share."""
-    trailers = {
-        key: value.encode() if isinstance(value, str) else value for key, value in trailing if value
-    }
-    return UnaryResult(trailers=trailers).SerializeToString()
+    result = UnaryResult()
+    trailers = result.trailers
+    for key, value in trailing:
+        if value:
+            trailers[key] = value.encode() if isinstance(value, str) else value
+    return result.SerializeToString()

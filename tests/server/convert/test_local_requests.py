@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.state.fleet.inventory import Fleet
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert import local_requests
+from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.requests import parse_allocate
 from raftalloc.server.servicers.writer import Writer
 from tests.server.support.calls import embedded_transport
@@ -108,6 +109,21 @@ def test_placement_follows_the_fleet_and_retries_keep_their_outcome(tmp_path, ru
         assert grants(retry_of_unpinned) == grants(unpinned[1])
         assert grants(retry_of_pinned) == grants(pinned)
         assert all(each.replayed for each in (*retry_of_unpinned, *retry_of_pinned))
+
+    run(scenario())
+
+
+def test_cached_placement_follows_the_scope_of_a_kind(tmp_path, run):
+    request = local(resources={"licence": 1}, local={"hostname": "box", "required": True})
+    cache = RequestCache(BEST_FIT)
+
+    async def scenario():
+        async with open_site(tmp_path) as site:
+            state = site.state
+        for _ in range(2):  # The second is cached.
+            assert cache.at(state).parse_command(request).constraints
+        state.kinds.define("licence", provider=True)
+        assert not cache.at(state).parse_command(request).constraints
 
     run(scenario())
 
