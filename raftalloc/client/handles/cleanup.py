@@ -5,6 +5,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.base.shared_tasks import start_now
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -32,15 +33,28 @@ class CleanupTasks:
 
     async def run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Await a coroutine, which continues in the background if the caller is cancelled."""
-        task = asyncio.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        ended = asyncio.get_running_loop().create_future()
+        task = start_now(self._track(coroutine, ended), name="cleanup")
         try:
-            await asyncio.wait([task])
+            await ended
         except asyncio.CancelledError:
             task.add_done_callback(_log_failure)
             raise
         task.result()
+
+    async def _track(
+        self, coroutine: Coroutine[Any, Any, None], ended: asyncio.Future[None]
+    ) -> None:
+        """Wake the caller from within the task. A done callback would cost an iteration of the loop."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        try:
+            await coroutine
+        finally:
+            self._tasks.discard(task)
+            if not (ended.done() or ended.get_loop().is_closed()):
+                ended.set_result(None)
 
     async def wait(self, timeout: float) -> None:
         """Give the cleanups in progress `timeout` seconds to finish."""

@@ -53,8 +53,13 @@ class ProcessLoop(VirtualLoop):
     def end_tasks(self) -> None:
         """Cancel every task, so that no finalizer runs during a later seed."""
         self.is_stopped = False
-        while [task for task in self._tasks if task.cancel()] or self._ready:
+        while self._cancel_tasks() or self._ready:
             self._iterate()
+
+    def _cancel_tasks(self) -> int:
+        # A task that starts eagerly does not pass through `create_task`.
+        tasks = dict.fromkeys((*self._tasks, *asyncio.all_tasks(self)))
+        return sum(task.cancel() for task in tasks)
 
     def _wake_at(self, host_time: float) -> None:
         if host_time < self._wakes_at:
