@@ -8,6 +8,7 @@ import pytest
 
 from raftalloc.api.v1 import access_pb2, allocator_pb2, fleet_pb2, notices_pb2
 from raftalloc.client.batching.columns import pack
+from raftalloc.client.batching.writes import ROWS_MIN
 from raftalloc.client.client import Client
 from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.errors import Overloaded
@@ -95,7 +96,9 @@ def test_mixed_batch_is_renewed_at_once_and_its_request_is_retried():
         waiter = request("team", wait_ms=HOUR_MS)
         renewal = build_renew_request(team.held[0])
         new = asyncio.create_task(write(path + "Allocate", waiter, allocator_pb2.AllocateResponse))
-        await asyncio.create_task(write(path + "Renew", renewal, allocator_pb2.RenewResponse))
+        await asyncio.gather(
+            *(write(path + "Renew", renewal, allocator_pb2.RenewResponse) for _ in range(ROWS_MIN))
+        )
         assert b'code="OK",method="Allocator/Apply"' in harness.replica._replica.metrics.render()
         assert not new.done()
         team.clock.monotonic = lambda: 10
