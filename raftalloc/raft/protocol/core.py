@@ -341,7 +341,7 @@ class RaftCore:
             return True
         has_unapplied = raft.commit_index != raft.applied_index
         if raft.is_leader:
-            return has_unapplied or self._may_commit() or bool(self.snapshot_sender.transfers)
+            return has_unapplied or self._may_commit() or self.snapshot_sender.is_sending
         if (has_unapplied and not is_writing) or raft.leader is None:
             return True
         # Compare durations: the library's clock drifts away from the event loop's.

@@ -86,10 +86,10 @@ class SnapshotTransfer:
     """Progress of a snapshot transfer to one follower.
 
     Attributes:
-        index: Index of the snapshot, or 0 while it loads. Later entries are pinned.
+        index: Index of the snapshot, or 0 while it loads, and then of the follower's log. Later entries are pinned.
         confirmed, sent: Byte offsets.
-        catch_up_index: The leader's last index when the snapshot was installed, or 0 before then.
-            The transfer ends when the follower reaches it.
+        is_installed: Whether the follower has the snapshot. The pin then lasts until the idle timeout,
+            because a follower that has received the backlog falls behind again while it applies it.
     """
 
     term: int
@@ -102,7 +102,7 @@ class SnapshotTransfer:
     resend_at: float = 0.0
     resend_seconds: float = RESEND_SECONDS
     is_verified: bool = False
-    catch_up_index: int = 0
+    is_installed: bool = False
     rewound_at: float = float("-inf")
 
 
@@ -145,7 +145,7 @@ class SnapshotSender:
     def send(self, node: Peer) -> None:
         """Start or continue a transfer to a follower whose next entry has been compacted."""
         transfer = self.transfers.get(node)
-        if transfer is None or transfer.term != self._raft.term or transfer.catch_up_index:
+        if transfer is None or transfer.term != self._raft.term or transfer.is_installed:
             self._start_transfer(node, 0)
         elif transfer.encoded is not None:
             self._fill_chunk_window(node, transfer, transfer.encoded)
@@ -249,7 +249,7 @@ class SnapshotSender:
             return
         transfer.responded_at = now
         if message["taken"]:
-            transfer.catch_up_index = self._journal.last_index
+            transfer.is_installed = True
             transfer.encoded = None
         else:
             self._record_chunk_ack(transfer, message["offset"], now)
@@ -272,16 +272,20 @@ class SnapshotSender:
     def on_request(self, node: Peer, needed_index: int) -> None:
         """Serve a follower that lost its state."""
         transfer = self.transfers.get(node)
-        if transfer is None or transfer.catch_up_index or 0 < transfer.index < needed_index:
+        if transfer is None or transfer.is_installed or 0 < transfer.index < needed_index:
             self._start_transfer(node, needed_index)
         elif transfer.encoded is not None:
             self._fill_chunk_window(node, transfer, transfer.encoded)
 
     def on_progress(self, node: Peer) -> None:
-        """End the transfer once the follower has caught up."""
+        """Unpin the entries that the follower has received since the installation."""
         transfer = self.transfers.get(node)
-        if transfer is not None and 0 < transfer.catch_up_index <= self._raft.match_index[node]:
-            del self.transfers[node]
+        if transfer is not None and transfer.is_installed:
+            transfer.index = max(transfer.index, self._raft.match_index[node])
+
+    @property
+    def is_sending(self) -> bool:
+        return not all(transfer.is_installed for transfer in self.transfers.values())
 
     def _forget(self, node: Peer) -> None:
         self.transfers.pop(node, None)

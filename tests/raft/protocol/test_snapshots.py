@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot
+from raftalloc.raft.protocol.snapshot_send import IDLE_TIMEOUT_SECONDS, EncodedSnapshot
 from raftalloc.runtime.ports import RaftSnapshot
 from tests.raft.support.simulated import SimulatedCluster
 from tests.raft.support.snapshots import SHORT_TAIL, write
@@ -77,6 +77,34 @@ def test_lagging_follower_receives_a_snapshot_during_writes(tmp_path: Path, run_
         await write(leader, 1)
         await cluster.converge()
         await cluster.stop()
+
+    run_virtual(scenario())
+
+
+def test_follower_that_falls_behind_just_after_a_snapshot_needs_no_other(
+    tmp_path: Path, run_virtual: Run
+):
+    async def scenario() -> None:
+        cluster = snapshotting_cluster(tmp_path)
+        await cluster.start(timing=SHORT_TAIL)
+        await cluster.leader()
+        leader = await lag_behind_compaction(cluster)
+        assert cluster.machines["c"].restored_indices
+        await lag_behind_compaction(cluster)
+        assert journal_of(leader).first_index <= leader.applied_index - 50
+        await asyncio.sleep(IDLE_TIMEOUT_SECONDS + 1)
+        cluster.compact(leader.replica_id)
+        assert journal_of(leader).first_index > leader.applied_index - 10, "the pin must end"
+        await cluster.stop()
+
+    async def lag_behind_compaction(cluster: SimulatedCluster) -> Replica:
+        await cluster.stop("c")
+        leader = await cluster.leader()
+        await write(leader, 50)
+        cluster.compact(leader.replica_id)
+        await cluster.start("c", timing=SHORT_TAIL)
+        await cluster.converge()
+        return leader
 
     run_virtual(scenario())
 
