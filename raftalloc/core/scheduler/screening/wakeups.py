@@ -69,7 +69,8 @@ class Blockers:
     def _lacking_room(self) -> Column:
         status = self.buckets.status
         work.spend(5 + len(status) // 200)
-        return ((status == PROVIDER) | (status == CAPACITY)).nonzero()[0]
+        rows: Column = ((status == PROVIDER) | (status == CAPACITY)).nonzero()[0]
+        return rows
 
 
 def may_wake_bucket(state: State) -> bool:
