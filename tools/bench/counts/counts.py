@@ -30,7 +30,7 @@ NAME: Final = "counts"
 BASELINE: Final = releases.LATEST_RELEASE
 CLIENT: Final = "client"
 _WARM_UP_GRANTS: Final = 30
-_COUNTED_GRANTS: Final = 60
+_COUNTED_GRANTS: Final = 30
 
 
 async def count_all(directory: Path, tree: Path = ROOT) -> dict[str, float]:
