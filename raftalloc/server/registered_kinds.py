@@ -27,9 +27,9 @@ def check_kinds(state: State, command: Command) -> None:
     if isinstance(command, _WITHOUT_KINDS):
         return
     kinds = state.kinds
-    hint = _API_PRICE_HINT if isinstance(command, SetPrices) else ""
     for field, kind in _used_kinds(command):
         if kinds.column(kind) < 0:
+            hint = _API_PRICE_HINT if isinstance(command, SetPrices) else ""
             check_registered(kind, kinds.names, f"{field}.{kind}", hint)
     if isinstance(command, commands.Reserve) and command.nodes != 1:
         scopes = [kinds.scope(kind) for kind, _ in command.demand]

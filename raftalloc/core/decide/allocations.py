@@ -313,19 +313,16 @@ def find_owned_allocation(
     state: State, allocation_id: int, token: int, agent_id: str, origin: Origin
 ) -> int | Rejection:
     """Return a live allocation's row after checking its owner and fencing token."""
-    subject = str(allocation_id)
     row = state.allocations.row(allocation_id)
     if row < 0:
         return not_live_rejection(state, allocation_id)
     names = state.strings
-    allocations = state.allocations
-    holder = (
-        names.text(allocations.get(row, "principal")),
-        names.text(allocations.get(row, "agent")),
-    )
+    cells = state.allocations.table.cells
+    holder = names.text(cells["principal"][row]), names.text(cells["agent"][row])
     if holder != (origin.principal, agent_id):
-        return Rejection(rejections.WRONG_OWNER, "agent_id", f"allocation {subject}")
-    if allocations.get(row, "token") != token:
+        return Rejection(rejections.WRONG_OWNER, "agent_id", f"allocation {allocation_id}")
+    if cells["token"][row] != token:
+        subject = str(allocation_id)
         return Rejection(rejections.STALE_TOKEN, "fencing_token", subject, (("given", token),))
     return row
 
@@ -360,14 +357,14 @@ def release(state: State, command: Release, origin: Origin) -> Decision:
 
 def build_ended_event(state: State, row: int, reason: str) -> Ended:
     """Build the `Ended` event for a live allocation."""
-    allocations = state.allocations
+    cells = state.allocations.table.cells
     names = state.strings
-    node = allocations.get(row, "node")
+    node = cells["node"][row]
     return Ended(
-        allocations.get(row, "id"),
+        cells["id"][row],
         reason,
-        names.text(allocations.get(row, "agent")),
-        names.text(allocations.get(row, "workflow")),
+        names.text(cells["agent"][row]),
+        names.text(cells["workflow"][row]),
         state.fleet.ids[node] if node >= 0 else "",
     )
 

@@ -49,8 +49,7 @@ def count_requested(envelopes: Sequence[CommandEnvelope]) -> int:
     if isinstance(envelopes, CommandColumns):
         requests = envelopes.commands.columns.get(_ALLOCATE)
         return int(requests.column("count").sum()) if requests is not None else 0
-    commands = (each.command for each in envelopes)
-    return sum(command.count for command in commands if isinstance(command, Allocate))
+    return sum([each.command.count for each in envelopes if isinstance(each.command, Allocate)])
 
 
 def expand(batch: Batch, row: int, sizes: Column, already_started: int = 0) -> Expansion:

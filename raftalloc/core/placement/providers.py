@@ -39,8 +39,9 @@ def constraints_select_providers(state: State, demands: Iterable[Vector]) -> boo
 
 def all_demands(demand: Vector, spec: PlacementSpec) -> list[Vector]:
     """Return a request's primary demand, and those of its alternatives and roles."""
-    alternatives = (alternative.demand for alternative in spec.alternatives)
-    return [demand, *alternatives, *(role.demand for role in spec.roles)]
+    alternatives = [alternative.demand for alternative in spec.alternatives]
+    roles = [role.demand for role in spec.roles]
+    return [demand, *alternatives, *roles]
 
 
 def check_named_providers(state: State, demand: Vector, spec: PlacementSpec) -> Rejection | None:

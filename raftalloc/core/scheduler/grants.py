@@ -100,7 +100,7 @@ def build_grant(
         saved = replace(saved, end_ms=end_time_ms(state, queued))
     if isinstance(queued, Fallback):
         saved = replace(saved, end_ms=queued.own_end_ms, window_id=queued.window_id)
-    suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
+    suppliers = [placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand]
     if placement.node >= 0:
         node_id = state.fleet.ids[placement.node]
     elif UNPLACED in suppliers:
@@ -118,8 +118,8 @@ def build_grant(
         priority=queued.priority,
         demand=demand,
         node_id=node_id,
-        suppliers=suppliers,
-        devices=tuple((str(device), amount) for device, amount in placement.devices),
+        suppliers=tuple(suppliers),
+        devices=tuple([(str(device), amount) for device, amount in placement.devices]),
         token=state.token + 1,  # The next fencing token.
         expires_ms=expires_ms,
         ends_ms=end_ms,

@@ -85,8 +85,8 @@ class ReplayCost:
         if isinstance(events, EventColumns):
             self._cost += int(np.count_nonzero(events.causes == SETTLED))
         else:
-            self._cost += SLOW_ENTRY_COST
-            self.add_slow_path(0, [record.cause for record in events].count(SETTLED))
+            settled = [record.cause for record in events].count(SETTLED)
+            self._cost += SLOW_ENTRY_COST + settled * SLOW_MEMBER_COST
 
     def needs_snapshot(self, live: int) -> bool:
         """Return whether replay is slow enough to justify a snapshot of `live` allocations."""

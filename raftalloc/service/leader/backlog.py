@@ -219,9 +219,7 @@ class Backlog:
             del self._last_by_stream[proposal.stream]
 
     def _next_lane(self) -> deque[Proposal] | None:
-        lanes = list(filter(None, self._lanes.values()))
-        if not lanes:
-            return None
+        lanes = filter(None, self._lanes.values())
         if self._entries % FIFO_INTERVAL:
-            return lanes[0]
-        return min(lanes, key=lambda lane: lane[0].arrival)
+            return next(lanes, None)
+        return min(lanes, key=lambda lane: lane[0].arrival, default=None)

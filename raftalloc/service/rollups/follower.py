@@ -135,11 +135,12 @@ class RollupFollower:
         self._wake.set()
 
     def _on_applied(self, applied: AppliedEntry) -> None:
-        self._pacer.record_events(len(applied.events))
+        count = len(applied.events)
+        self._pacer.record_events(count)
         # This is the mean of about the entries that are not folded yet.
-        self._events_per_entry += (len(applied.events) - self._events_per_entry) / max(self.lag, 1)
+        self._events_per_entry += (count - self._events_per_entry) / max(self.lag, 1)
         if self._events_to_start > 0:
-            self._events_to_start -= len(applied.events)
+            self._events_to_start -= count
             if self._events_to_start <= 0:
                 self._wake.set()
         self._schedule()

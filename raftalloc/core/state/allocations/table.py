@@ -193,11 +193,8 @@ class AllocationTable:
 
     def deadline_ms(self, row: int) -> int:
         """Return the earliest lease, duration, preemption or migration deadline, or 0."""
-        earliest_ms = 0
-        for cells in _DEADLINES(self.table.cells):
-            if cells[row]:
-                earliest_ms = earlier_deadline(earliest_ms, cells[row])
-        return earliest_ms
+        deadlines: list[int] = [cells[row] for cells in _DEADLINES(self.table.cells) if cells[row]]
+        return min(deadlines, default=0)
 
     def known_end_ms(self, row: int) -> int:
         """Return the earlier of the duration and preemption deadlines, or 0.

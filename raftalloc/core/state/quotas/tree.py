@@ -461,10 +461,12 @@ class Quotas:
             offsets = [ancestor * width + kind for ancestor in self.chain(row)]
             self._chain_offsets[row, kind] = offsets
         if used:
-            _add(self._used_cells, offsets, used)
+            for offset in offsets:
+                self._used_cells[offset] += used
             assert self._used_cells[offsets[0]] >= 0, "negative quota usage"
         if held:
-            _add(self._held_cells, offsets, held)
+            for offset in offsets:
+                self._held_cells[offset] += held
             assert self._held_cells[offsets[0]] >= 0, "negative held quota"
         if self.lending.configured_rows and used + held:
             self.lending.charge(self.chain(row), kind, used + held)
@@ -563,11 +565,6 @@ class Quotas:
             self.used[ancestor] += sign * self.used[row]
             self.held[ancestor] += sign * self.held[row]
             self.allocations[ancestor] += sign * self.allocations[row]
-
-
-def _add(cells: memoryview, offsets: list[int], amount: int) -> None:
-    for offset in offsets:
-        cells[offset] += amount
 
 
 def _set_or_remove[Value](
