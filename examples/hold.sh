@@ -220,10 +220,7 @@ keep_lease() {
 # The supervisor polls this process, which the script ends on a signal.
 # It cannot use a trap, because Bash 5.2 loses a signal that arrives during a command substitution.
 run_sentinel() {
-    exec >/dev/null 2>&1
-    while is_running $$; do
-        sleep 1
-    done
+    exec sleep 2147483647 >/dev/null 2>&1
 }
 
 end_sentinel() {
@@ -282,6 +279,7 @@ supervise() {
         say "lost: $hold_reply"
         hold_code=143
     fi
+    kill -s KILL "$hold_sentinel" 2>/dev/null # The script itself may have been killed.
     wait "$hold_job" 2>/dev/null
     return "${hold_code:-$?}"
 }

@@ -86,7 +86,7 @@ def supervise(monkeypatch):
 
 
 def test_an_idle_job_is_polled_twice_a_second(supervise):
-    assert supervise().polls == 121
+    assert 120 <= supervise().polls < 150  # A new job is polled more often.
 
 
 @pytest.mark.parametrize(

@@ -141,8 +141,8 @@ class Job:
 
     @property
     def needs_frequent_polls(self) -> bool:
-        """Whether it is stopping or has the terminal. Otherwise `reports` is readable at each change."""
-        return self.exit_code is not None or self.was_sent_sigterm or self._terminal.was_lent
+        """Whether it is stopping, or its terminal must be watched. Otherwise `reports` is readable at each change."""
+        return self.exit_code is not None or self.was_sent_sigterm or self._terminal.needs_polls
 
     def process_ids(self, descendants: Descendants = host.descendants) -> list[int]:
         """Return the job's processes."""

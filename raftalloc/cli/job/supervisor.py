@@ -58,6 +58,7 @@ class Supervisor:
             allocation, lease_s=lease_s, notice_s=notice_s, survives_outage=survives_outage
         )
         self._has_moved_away = self._has_seen_termination = False
+        self._granted_at = loop_time()
         self._changed = asyncio.Event()
         self.stopped_by: End | None = None
 
@@ -148,7 +149,10 @@ class Supervisor:
         ends = self._ends.earliest(), self._ends.of_duration()
         until_signal_s = min(end.terminate_at for end in ends) - loop_time()
         # Each poll renews the reaper's timeout, which can be as short as the lease.
-        idle_s = min(_IDLE_POLL_S, until_signal_s, self.seconds_covered() / 4)
+        covered_s = self.seconds_covered()
+        # A new command may be about to ignore the terminal's signals.
+        age_s = loop_time() - self._granted_at
+        idle_s = min(_IDLE_POLL_S, until_signal_s, covered_s / 4, age_s / 8)
         return max(_POLL_S, idle_s)
 
     async def _wait_for_change(self, seconds: float) -> None:

@@ -39,8 +39,11 @@ class SharedTerminal:
             os.killpg(job_group, signal.SIGCONT)  # Repeat an access that came before the probe.
 
     @property
-    def was_lent(self) -> bool:
-        return self._listener is not None
+    def needs_polls(self) -> bool:
+        """Whether `relay_keys` or `find_ignored_access` can have a result."""
+        if self._listener is not None:
+            return True
+        return bool(self._probe and _survived_signals(self._job_group) & set(ACCESS_SIGNALS))
 
     def find_ignored_access(self) -> int:
         """Return an access signal that stopped the command's children but not the command, or 0.

@@ -12,6 +12,7 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.base.shared_tasks import start_now
 from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
 from raftalloc.errors import InvalidRequest
 
@@ -128,7 +129,7 @@ class _Job[T]:
         self._errors: list[BaseException] = []
 
     def start(self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]) -> None:
-        self._task = asyncio.create_task(self._run(coroutine, on_end), eager_start=True)
+        self._task = start_now(self._run(coroutine, on_end), name="call")
 
     def take_result(self) -> T:
         """Return or raise the outcome, once and from any thread. Keeping an error would form a cycle."""

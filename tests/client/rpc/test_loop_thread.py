@@ -73,3 +73,11 @@ def test_error_is_freed_without_the_garbage_collector(thread):
         assert reference() is None
     finally:
         gc.enable()
+
+
+def test_call_runs_on_a_loop_whose_create_task_takes_no_eager_start(thread):
+    def create_task(loop, coroutine, *, name=None, context=None):
+        return asyncio.Task(coroutine, loop=loop, name=name, context=context)
+
+    thread.loop.set_task_factory(create_task)
+    assert thread.start(asyncio.sleep(0)).result(WAIT_TIMEOUT_S) is None

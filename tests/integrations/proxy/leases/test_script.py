@@ -165,6 +165,14 @@ def test_control_characters_stay_data(serve, start, tmp_path, shell):
     assert not (tmp_path / "pwned").exists()
 
 
+@pytest.mark.parametrize("shell", SHELLS)
+def test_it_leaves_no_process_behind(serve, start, shell):
+    script = start("true", shell=shell, RAFTALLOC_URL=serve(*[grant()] * 99))
+    assert finish(script) == (0, "", "")
+    with pytest.raises(ProcessLookupError):
+        os.killpg(script.pid, 0)
+
+
 @pytest.mark.parametrize("flags", [(), ("-eu",)])
 def test_it_kills_the_command_when_renewals_get_no_answer(serve, start, flags):
     url = serve(*[grant(12)] * 2)
