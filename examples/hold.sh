@@ -73,7 +73,6 @@ renew() {
 
 release() {
     trap '' INT TERM HUP
-    end_sentinel
     retry 15 call 3 "$hold_url" -X DELETE
 }
 
@@ -217,20 +216,8 @@ keep_lease() {
     esac
 }
 
-# The supervisor polls this process, which the script ends on a signal.
-# It cannot use a trap, because Bash 5.2 loses a signal that arrives during a command substitution.
-run_sentinel() {
-    exec sleep 2147483647 >/dev/null 2>&1
-}
-
-end_sentinel() {
-    [ -z "$hold_sentinel" ] || kill -s KILL "$hold_sentinel" || true
-    hold_sentinel=''
-    wait
-} 2>/dev/null
-
 is_interrupted() {
-    ! is_running "$hold_sentinel" || ! is_running $$
+    [ -n "$hold_is_interrupted" ] || ! is_running $$
 }
 
 # A command that exits by itself may leave a server running. Its children count only once it must stop.
@@ -266,6 +253,7 @@ watch_family() {
 
 # This runs as a second process, so that the command is stopped even if the script is killed.
 supervise() {
+    trap 'hold_is_interrupted=yes' USR1
     trap '' INT TERM HUP
     (
         trap - TERM HUP
@@ -273,27 +261,30 @@ supervise() {
         exec "$@"
     ) <&3 3<&- &
     hold_job=$!
-    set +e # Under `sh -e`, a failed renewal would leave the command unsupervised.
     watch_family || kill_family
     if [ "$hold_now" -ge "$hold_kill_at" ]; then
         say "lost: $hold_reply"
         hold_code=143
     fi
-    kill -s KILL "$hold_sentinel" 2>/dev/null # The script itself may have been killed.
     wait "$hold_job" 2>/dev/null
     return "${hold_code:-$?}"
 }
 
 interrupt() {
     trap '' INT TERM HUP
-    end_sentinel
+    # Bash 5.2 loses a trapped signal that arrives during a command substitution, so repeat it.
+    for _ in 1 2 3; do
+        kill -s USR1 $! 2>/dev/null || break
+        sleep 0.2
+    done
+    wait
     kill_family # A signal to the whole group can end the command before the supervisor hears of it.
     exit 143
 }
 
 main() {
-    hold_agent='' hold_code='' hold_family='' hold_grant='' hold_group='' hold_job='' hold_sentinel=''
-    hold_has_notice='' hold_is_stopping='' hold_leave_at='' hold_now=0
+    hold_agent='' hold_code='' hold_family='' hold_grant='' hold_group='' hold_job=''
+    hold_has_notice='' hold_is_interrupted='' hold_is_stopping='' hold_leave_at='' hold_now=0
     hold_fields='{}'
     while [ $# -ge 2 ]; do
         case $1 in
@@ -316,8 +307,7 @@ main() {
     hold_group=$(list_processes | awk -v pid=$$ '$1 == pid { print $3 }')
     hold_warning=$((hold_left < 30 ? hold_left / 6 : 5)) # The seconds from SIGTERM to SIGKILL in an outage.
     hold_renew_at=$((hold_sent + 1))
-    run_sentinel &
-    hold_sentinel=$!
+    set +e # Under `sh -e`, a failed renewal or a killed supervisor would leave the command running.
     exec 3<&0 # A background process would get no input.
     supervise "$@" &
     wait $! 2>/dev/null

@@ -9,6 +9,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import psutil
 import pytest
 import yaml
 
@@ -171,6 +172,16 @@ def test_it_leaves_no_process_behind(serve, start, shell):
     assert finish(script) == (0, "", "")
     with pytest.raises(ProcessLookupError):
         os.killpg(script.pid, 0)
+
+
+@pytest.mark.parametrize("flags", [(), ("-eu",)])
+def test_the_command_does_not_outlive_its_supervisor(serve, start, flags):
+    url = serve(*[grant(RAFTALLOC_ENCLOSING_ALLOCATIONS="1:2")] * 99)
+    script = start(*ENDLESS, flags=flags, RAFTALLOC_URL=url)
+    assert script.stdout.readline() == "started\n"
+    (supervisor,) = psutil.Process(script.pid).children()
+    supervisor.kill()
+    assert finish(script)[0] == 137
 
 
 @pytest.mark.parametrize("flags", [(), ("-eu",)])
