@@ -203,7 +203,9 @@ def _measure_ceilings(context: Context, baseline: Path | None, run: int) -> None
     for queue in _CEILING_QUEUES[: 1 if context.quick else None]:
         context.log(f"ceiling: beside {queue}")
         directory = context.directory / f"{NAME}-ceiling-{queue}-{run}"
-        measuring = ceiling.measure(directory, _trees_by_prefix(baseline), queue, seconds)
+        measuring = ceiling.measure(
+            directory, _trees_by_prefix(baseline), queue, seconds, context.log
+        )
         for prefix, results in asyncio.run(measuring).items():
             _record(context, prefix, {f"ceiling_{queue}": results})
 

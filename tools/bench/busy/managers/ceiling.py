@@ -4,7 +4,7 @@ The trees take turns, and each lowers its rate until a turn passes. A turn ends 
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,11 @@ _WARM_UP_SECONDS: Final = 2
 
 
 async def measure(
-    directory: Path, trees_by_label: Mapping[str, Path], queue: str, seconds: int
+    directory: Path,
+    trees_by_label: Mapping[str, Path],
+    queue: str,
+    seconds: int,
+    log: Callable[[str], None],
 ) -> dict[str, Results]:
     async with AsyncExitStack() as stack:
         sides = {}
@@ -41,6 +45,7 @@ async def measure(
                 assert rate >= 1, "no rate meets the target"
                 latencies = await _offer(sides[label], rate, seconds)
                 failed_calls[label] += await sides[label].pause()
+                log(f"{label}ceiling: {rate:.0f} a second {'passed' if latencies else 'failed'}")
                 if latencies:
                     p50, p99 = quantiles_ms(latencies)
                     results[label] = {
