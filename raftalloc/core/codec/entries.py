@@ -19,6 +19,7 @@ from typing import Any
 
 import msgpack
 
+from raftalloc.base.frozen import fast_init
 from raftalloc.core import work
 from raftalloc.core.codec.snapshot_reader import decode_state
 from raftalloc.core.codec.snapshot_writer import SnapshotWriter, content_digest, encode_state
@@ -75,6 +76,7 @@ COLUMNAR_MIN = 8
 _LAZY_EVENTS_MIN = 64
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class Block:
     """The event store's record of one log index."""

@@ -8,7 +8,6 @@ The fast-path kernel calls `add_deadline` and `remove_deadline`, so they must st
 subset of Python.
 """
 
-from functools import reduce
 from typing import Any, Final
 
 import numpy as np
@@ -109,10 +108,11 @@ class DeadlineIndex:
         return found
 
 
-def _deadlines(rows: Column, times: Times) -> Column:
+def _deadlines(rows: Column | slice, times: Times) -> Column:
     """Return each row's deadline, or `NEVER`."""
-    found = (column[rows] for column in times)
-    earliest: Column = reduce(np.minimum, (np.where(each > 0, each, NEVER) for each in found))
+    found = np.array([column[rows] for column in times])
+    found[found <= 0] = NEVER
+    earliest: Column = found.min(axis=0)
     return earliest
 
 
@@ -120,11 +120,11 @@ def _rescan(
     blocks: Column, ids: Column, times: Times, bounds_ms: Column, first_ids: Column
 ) -> None:
     """Recompute the earliest deadline and id of each block."""
-    rows = blocks[:, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)
-    rows = np.minimum(rows, len(ids) - 1)  # Pad a partial block with its last row.
-    times_ms = _deadlines(rows, times)
-    bounds_ms[blocks] = first_ms = times_ms.min(axis=1)
-    first_ids[blocks] = np.where(times_ms == first_ms[:, None], ids[rows], NEVER).min(axis=1)
+    for block in blocks.tolist():
+        rows = slice(block * BLOCK_ROWS, (block + 1) * BLOCK_ROWS)
+        times_ms = _deadlines(rows, times)
+        bounds_ms[block] = first_ms = times_ms.min()
+        first_ids[block] = ids[rows][times_ms == first_ms].min()
 
 
 def _find_earliest(

@@ -8,6 +8,7 @@ Objects are created only on demand. `RecordColumns.pack` and `Layout.pack` produ
 for the same records.
 """
 
+from abc import ABCMeta
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass
 from itertools import chain, groupby
@@ -397,7 +398,13 @@ def map_string_indices(
     ]
 
 
-class LazySequence[Item](Sequence[Item]):
+class _InheritedOnly(ABCMeta):
+    """Makes `isinstance` ignore `register`, and so run no Python code. Each entry needs about 20 such checks."""
+
+    __instancecheck__ = type.__instancecheck__
+
+
+class LazySequence[Item](Sequence[Item], metaclass=_InheritedOnly):
     """A sequence whose items are created on first access. Compares equal to a tuple."""
 
     __slots__ = ("_count", "_items", "_make", "_make_one", "_singles")

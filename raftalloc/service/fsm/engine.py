@@ -95,6 +95,7 @@ class AppliedEntry:
     granted: Grants
 
 
+@fast_init
 @dataclass(frozen=True, slots=True)
 class _PendingBlock:
     index: int

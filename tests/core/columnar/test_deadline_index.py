@@ -77,3 +77,16 @@ def test_due_rows_come_in_order_for_any_scan_limit(times, now_ms, blocks):
                 index.remove(row)
                 ids[row] = deadlines[row] = 0
     assert found == sorted((row for row in times if 0 < times[row] <= now_ms), key=times.get)
+
+
+@pytest.mark.parametrize("column", range(4))
+def test_a_rescan_takes_the_earliest_time_of_any_column(column):
+    ids = np.arange(1, BLOCK_ROWS + 4)
+    times = np.zeros((4, len(ids)), np.int64)
+    times[column - 1] = 9
+    times[column, -2:] = 5
+    index = DeadlineIndex()
+    index.rebind(ids, tuple(times))
+    index.refresh(np.arange(len(ids)))
+    assert index.bounds_ms.tolist() == [9, 5]
+    assert index.earliest() == (5, BLOCK_ROWS + 2)

@@ -1,6 +1,8 @@
 """Records encode and decode identically as columns and as objects."""
 
 import dataclasses
+from abc import ABCMeta
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -11,6 +13,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import (
     COMMANDS,
     CommandColumns,
+    LazySequence,
     MixedRecords,
     concat_commands,
     unpack_record_columns,
@@ -114,3 +117,12 @@ def test_invalid_string_index_is_rejected_on_unpack(number):
     packed[text] = number
     with pytest.raises((ValueError, IndexError)):
         unpack_record_columns(layout, packed, ["x"], 1)
+
+
+def test_checking_for_a_lazy_sequence_skips_the_abstract_class_machinery(monkeypatch):
+    lazy = LazySequence(0, tuple)
+    assert isinstance(lazy, Sequence)
+    with monkeypatch.context() as patched:
+        patched.setattr(ABCMeta, "__instancecheck__", lambda *_: None)
+        found = isinstance(lazy, LazySequence), isinstance((), LazySequence)
+    assert found == (True, False)
