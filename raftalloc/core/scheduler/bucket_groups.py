@@ -1,5 +1,7 @@
 """Find the quotas and suppliers of many queue buckets, with one lookup for each group of similar ones."""
 
+from itertools import zip_longest
+
 import numpy as np
 
 from raftalloc.core import work
@@ -28,16 +30,14 @@ def quota_paths(state: State, slots: Column) -> Column:
     """Return each bucket's quota rows from the leaf up, of shape (levels, slots) and padded with -1."""
     buckets = state.queue.buckets
     types = buckets.agent_type[slots]
-    leaves = np.bincount(types)
-    (numbers,) = leaves.nonzero()
+    positions = np.bincount(types)
+    (numbers,) = positions.nonzero()
+    positions[numbers] = np.arange(len(numbers))
     work.spend(20 + len(numbers) + len(slots) // 50)
     names = buckets.agent_type_names(numbers.tolist())
-    leaves[numbers] = list(map(state.quotas.charged_row, names))
-    parents = np.append(state.quotas.parents, -1)
-    levels = [leaves[types]]
-    while levels[-1].max(initial=0) > 0:  # The root is row 0.
-        levels.append(parents[levels[-1]])
-    return np.array(levels)
+    chains = map(state.quotas.chain, map(state.quotas.charged_row, names))
+    levels = list(zip_longest(*chains, fillvalue=-1)) or [()]
+    return np.array(levels, np.int64).take(positions[types], axis=1)
 
 
 def is_under_any(state: State, paths: Column, quota_rows: list[int]) -> Mask:

@@ -70,17 +70,20 @@ def check_held(
     # which count claims by themselves.
     quota_plans = protected.without_claims()
 
+    blockers: dict[int, Blocked | None] = {}
+
     def blocker_through(last: int) -> Blocked | None:
         """Try the request around only the plans up to index `last`."""
         capacity = FreeCapacity(state)
         capacity.planned_starts = prefix = _Prefix(protected, positions, last)
         included = list(filter(prefix.includes, quota_plans))
         result = try_around(state, capacity, queued, demand, included)
-        return result if isinstance(result, Blocked) else None
+        blockers[last] = result if isinstance(result, Blocked) else None
+        return blockers[last]
 
     # The first index at which the request is blocked, or `len(plans)` if there is none.
     last = bisect_left(range(len(plans)), True, key=lambda index: bool(blocker_through(index)))
-    blocker = blocker_through(last)
+    blocker = blockers.get(last) or blocker_through(last)
     if blocker is None:
         # No request's plan is in the way, which leaves the holds of capacity waits.
         return KEPT_FOR_WAIT if state.waits.holds else None

@@ -28,7 +28,7 @@ from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
 _PROJECTIONS_MAX = 32
-"""Maximum projections cached per search. Every candidate start reuses them."""
+"""Maximum projections of capacity, and of quota, cached per search. Every candidate start reuses them."""
 _UNREACHABLE = 1 << 62
 
 EarlierStarts = tuple[PlannedStart, ...]
@@ -66,8 +66,8 @@ class ReleaseForecast:
 
 def _sorted_unique(times: Column) -> Column:
     ordered = np.sort(times)
-    distinct: Column = ordered[np.diff(ordered, prepend=-1) != 0]
-    return distinct
+    later = ordered[1:]
+    return np.concatenate([ordered[:1], later[later != ordered[:-1]]])
 
 
 def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
@@ -76,9 +76,10 @@ def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
     ends = forecast.end_times()
     other_ends = [reservation.event.end_ms for reservation in state.reservations.by_id.values()]
     other_ends += [planned.event.end_ms for planned in ahead]
-    more = _sorted_unique(
-        np.array([at_ms for at_ms in other_ends if at_ms > state.now_ms], np.int64)
-    )
+    future_ends = [at_ms for at_ms in other_ends if at_ms > state.now_ms]
+    if not future_ends:
+        return ends
+    more = _sorted_unique(np.array(future_ends, np.int64))
     # Merge instead of sorting again. A time past the last end gets the index `len(ends)`, so append a
     # 0, which equals no future time.
     indexes = np.searchsorted(ends, more)
@@ -114,6 +115,7 @@ class IntervalCapacity:
         )
         # Projections by time. They are only read: `free_during` narrows a fresh one in place.
         self._cache: dict[int, tuple[Column, Column]] = {}
+        self._quotas: dict[int, QuotaForecast] = {}
 
     def _await_with_draws(self, awaited: Column, draws: Column) -> None:
         """Total the awaited allocations. Those among `draws` free only their unreserved capacity."""
@@ -173,9 +175,14 @@ class IntervalCapacity:
         return np.concatenate([self._released_by(at_ms), self._awaited])
 
     def quota_at(self, at_ms: int) -> QuotaForecast:
-        state = self._forecast.state
-        released = self._released_by(at_ms)
-        return QuotaForecast(state, at_ms, released, self._awaited_usage, self.awaited_draws)
+        if at_ms not in self._quotas:
+            if len(self._quotas) >= _PROJECTIONS_MAX:
+                self._quotas.clear()
+            state = self._forecast.state
+            self._quotas[at_ms] = QuotaForecast(
+                state, at_ms, self._released_by(at_ms), self._awaited_usage, self.awaited_draws
+            )
+        return self._quotas[at_ms]
 
     @cached_property
     def _awaited_usage(self) -> ChargedRows:
@@ -184,6 +191,8 @@ class IntervalCapacity:
     def _released_by(self, at_ms: int) -> Column:
         state = self._forecast.state
         released = timeline.allocations_released_by(state, at_ms)
+        if not len(released):
+            return released
         # A draw leaves its reservation's quota when the window closes, even if it runs on.
         is_draw = state.allocations.table.columns["reservation_id"][released] != 0
         certain: Column = released[is_draw | ~open_ended.has_ignored_end(state, released)]

@@ -42,6 +42,7 @@ class ProtectedStarts:
         self._ignored_id = ignored_id
         # Computed on first use, because many requests meet no plan.
         self._rank: QueueRank | None = None
+        self._is_ahead_by_owner: dict[int, bool] = {}
         self._by_node: dict[str, list[PlannedStart]] = {}
 
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
@@ -120,6 +121,11 @@ class ProtectedStarts:
                 return False
             if plan.kind.yields_to_evictors and may_pass(self._state, self._queued, plan):
                 return False
-        if self._rank is None:
-            self._rank = QueueRank(self._state, self._queued)
-        return self._rank.is_behind(self._state.queue.requests[request_id])
+        return self._is_behind(request_id)
+
+    def _is_behind(self, request_id: int) -> bool:
+        if request_id not in self._is_ahead_by_owner:
+            self._rank = self._rank or QueueRank(self._state, self._queued)
+            owner = self._state.queue.requests[request_id]
+            self._is_ahead_by_owner[request_id] = self._rank.is_behind(owner)
+        return self._is_ahead_by_owner[request_id]

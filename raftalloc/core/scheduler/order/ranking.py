@@ -71,12 +71,47 @@ def request_tiers(state: State, slots: Column, request_ids: Column) -> Column:
     Tiers compare only with each other, and ignore that a victim follows its preemptor. Unless agents
     take turns, every request gets the tier of its bucket's head.
     """
+    classes = _request_classes(state, slots, request_ids)
+    return dense_ranks(*RequestRows(state, slots, request_ids).columns_with_class(classes))
+
+
+def request_places(state: State, slots: Column, request_ids: Column) -> Column:
+    """Number requests by `request_tiers` and then by arrival. One that repeats gets rising numbers."""
+    return _places(
+        RequestRows(state, slots, request_ids), _request_classes(state, slots, request_ids)
+    )
+
+
+def places_across(state: State, slots: Column, request_ids: Column, split: int) -> Column:
+    """Return `request_places` that only compare the requests before index `split` with the rest."""
+    classes = _request_classes(state, slots, request_ids)
+    rest_by_class = np.bincount(classes[split:], minlength=OVERDUE + 1)
+    if not np.count_nonzero(rest_by_class[classes[:split]]):
+        return -classes  # The two sides have no class in common, so no share is needed.
+    return _places(RequestRows(state, slots, request_ids), classes)
+
+
+def _places(rows: RequestRows, classes: Column) -> Column:
+    places = np.empty(len(classes), np.int64)
+    places[sort_rows(*rows.columns_with_class(classes), rows.request_ids)] = np.arange(len(classes))
+    return places
+
+
+def _request_classes(state: State, slots: Column, request_ids: Column) -> Column:
     buckets = state.queue.buckets
     levels = buckets.level[slots]
-    if state.queue.turns.waiting:
+    if state.queue.turns.waiting and np.count_nonzero(levels):
         levels *= request_ids == buckets.head[slots]
-    classes = aged_classes(state, buckets.priority[slots], levels)
-    return dense_ranks(*RequestRows(state, slots, request_ids).columns_with_class(classes))
+    return aged_classes(state, buckets.priority[slots], levels)
+
+
+def leads(state: State, slot: int, others: SlotMask) -> bool:
+    """Return whether a bucket's head ranks before those of some other buckets, by their own ranks."""
+    slots = others.copy()
+    slots[slot] = True
+    head_ids = state.queue.buckets.head
+    top_class, tied = _top_class(state, slots, head_ids)
+    return slot in tied.slots and _first_of_class(top_class, tied) == slot
 
 
 def has_one_rank(state: State) -> bool:
@@ -91,10 +126,14 @@ def has_one_rank(state: State) -> bool:
 
 
 def best_slot(state: State, slots: SlotMask, request_ids: Column) -> int:
-    """Return the first slot by its own rank, or -1. Each key only has to break the remaining ties."""
+    """Return the first slot by its own rank, or -1."""
     if (count := np.count_nonzero(slots)) <= 1:
         return int(slots.argmax()) if count else -1
-    top_class, tied = _top_class(state, slots, request_ids)
+    return _first_of_class(*_top_class(state, slots, request_ids))
+
+
+def _first_of_class(top_class: int, tied: RequestRows) -> int:
+    """Return the slot of the first request. Each key only has to break the remaining ties."""
     tied.seeks_first = True
     for key in KEYS:
         if top_class == OVERDUE or len(tied.slots) == 1:

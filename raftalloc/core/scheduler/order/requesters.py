@@ -90,16 +90,20 @@ def distinct_requesters(state: State, slots: Column) -> tuple[list[drf.Requester
 
 def _find_bases(state: State, slots: Column) -> tuple[list[drf.Basis], Column | int]:
     """Return the possible second parts of the requesters, and each bucket's index among them."""
-    bases: list[drf.Basis] = [drf.ANY_KIND]
-    numbers: Column | int = 0
-    if drf.rank_depends_on_kind(state):
-        bases = [*range(len(state.kinds))]
-        numbers = _dominant_kinds(state, slots)
     if resource_index.may_exist(state) and (index := resource_index.current(state)).contest.counted:
         options = index.option_numbers(slots)
-        numbers = np.where(options, options + len(bases), numbers)
-        bases += index.options
-    return bases, numbers
+        if np.count_nonzero(options) == len(options):
+            return [*index.options], options
+        kinds, numbers = _find_kinds(state, slots)
+        return [*kinds, *index.options], np.where(options, options + len(kinds), numbers)
+    return _find_kinds(state, slots)
+
+
+def _find_kinds(state: State, slots: Column) -> tuple[list[drf.Basis], Column | int]:
+    """Return `_find_bases` for buckets without ranking resources."""
+    if drf.rank_depends_on_kind(state):
+        return [*range(len(state.kinds))], _dominant_kinds(state, slots)
+    return [drf.ANY_KIND], 0
 
 
 def _dominant_kinds(state: State, slots: Column) -> Column:

@@ -76,12 +76,12 @@ class PlanCeilings:
         ]
         owner_ids, owner_slots, passing_ms, before_start_ms = np.array(fields).T
         head_ids = buckets.head[slots]
-        tiers = ranking.request_tiers(
-            state, np.concatenate([slots, owner_slots]), np.concatenate([head_ids, owner_ids])
+        places = self._rank(
+            np.concatenate([slots, owner_slots]), np.concatenate([head_ids, owner_ids]), len(slots)
         )
-        self._owner_tiers = tiers[len(slots) :]
-        is_younger = head_ids > owner_ids[:, None]
-        self.binds: Mask = tiers[: len(slots)] + is_younger > self._owner_tiers[:, None]
+        self._owner_places = places[len(slots) :]
+        # A head that owns a plan is listed twice, and comes first as a head.
+        self.binds: Mask = places[: len(slots)] > self._owner_places[:, None]
         shortest_ms = buckets.shortest_ms[slots]
         self.binds &= shortest_ms > passing_ms[:, None]
         evictors = Evictors(state, slots)
@@ -96,13 +96,17 @@ class PlanCeilings:
             shortest_ms = shortest_runs_ms(state, slots, cutoff_ms - state.now_ms)
         self.reaches: Mask = self.binds & (shortest_ms > before_start_ms[:, None])
 
+    def _rank(self, slots: Column, request_ids: Column, head_count: int, /) -> Column:
+        """Return the places of the heads, followed by those of the plans' owners."""
+        return ranking.places_across(self._state, slots, request_ids, head_count)
+
     def in_order(self, lines: Sequence[int]) -> list[int]:
-        """Sort lines by the rank of their owners, claims first."""
+        """Sort lines by the places of their owners, claims first. The first plans rule out the most buckets."""
 
         def rank(line: int) -> tuple[bool, int, int]:
             plan = self.plans[line]
             is_ranked = plan.kind.yields_to_rank
-            return is_ranked, self._owner_tiers.item(line) * is_ranked, plan.event.request_id
+            return is_ranked, self._owner_places.item(line) * is_ranked, plan.event.request_id
 
         return sorted(lines, key=rank)
 

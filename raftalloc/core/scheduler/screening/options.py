@@ -56,6 +56,8 @@ class Options:
 
     def all_by_bucket(self, selected: Mask) -> Mask:
         """Return whether all the options of each bucket are selected."""
+        if len(selected) == self._bucket_count:
+            return selected.copy()
         by_bucket = np.ones(self._bucket_count, np.bool_)
         by_bucket[self._positions[~selected]] = False
         return by_bucket

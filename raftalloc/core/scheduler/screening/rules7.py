@@ -9,6 +9,7 @@ from collections.abc import Collection
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.order.rules7 import depends_on_blocked_slots
 from raftalloc.core.scheduler.screening.candidates import Candidates
 from raftalloc.core.scheduler.screening.ceilings import PlanCeilings
@@ -29,6 +30,10 @@ def select_candidates(state: State, slots: SlotMask, cursors: Collection[int]) -
 
 class PrefixCeilings(PlanCeilings):
     """Looser ceilings, under which a bucket that passes one plan also passes all that rank behind it."""
+
+    def _rank(self, slots: Column, request_ids: Column, _head_count: int, /) -> Column:
+        # The order among the owners matters too.
+        return ranking.request_places(self._state, slots, request_ids)
 
     def exceeded_at(
         self, starting: int, needs: Column, free: Column, kept: dict[int, list[int]]

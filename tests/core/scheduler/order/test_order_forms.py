@@ -76,3 +76,30 @@ def test_every_form_gives_the_listed_order(harness):
         assert taken == expected
         assert rules7.next_slot(state, remaining, buckets.head) == expected
         remaining[taken] = False
+
+
+def test_head_leads_only_the_buckets_behind_it(harness):
+    state = harness.state
+    slots = list(ranking.heads_in_order(state, state.queue.buckets.occupied()))
+    behind = state.queue.buckets.occupied()
+    for position, slot in enumerate(slots):
+        assert ranking.leads(state, slot, behind)
+        assert not any(ranking.leads(state, later, behind) for later in slots[position + 1 :])
+        behind[slot] = False
+
+
+def test_places_compare_heads_as_pairs_do(harness):
+    state = harness.state
+    buckets = state.queue.buckets
+    ordered = list(ranking.heads_in_order(state, buckets.occupied()))
+    # The two sides have a class in common at most splits, and none at some.
+    for split in range(1, len(ordered)):
+        slots = np.array(ordered[::-1])
+        places = ranking.places_across(state, slots, buckets.head[slots], split)
+        assert places[:split].min() > places[split:].max()
+
+    # A head must not count as behind its own plan.
+    slots = np.array(ordered * 2)
+    places = ranking.request_places(state, slots, buckets.head[slots]).tolist()
+    assert places == [*range(0, len(slots), 2), *range(1, len(slots), 2)]
+    assert ranking.places_across(state, slots, buckets.head[slots], len(ordered)).tolist() == places
