@@ -15,7 +15,7 @@ from tools.bench.figures import quantiles_ms
 
 TURN_SECONDS: Final = 40
 _LATENCY_MAX_SECONDS: Final = 0.1
-_STEP: Final = 0.9
+_STEP: Final = 0.85
 _PROBE_RATE: Final = 100
 _HEADROOM: Final = 2
 """A leader that is nearly saturated batches, and then needs less CPU for a grant than at the probe's rate."""
