@@ -298,7 +298,7 @@ def _compare_with_targets(figures: Figures) -> None:
         ("grants per CPU second, deep queue", "deep_grants_per_cpu", "at least 0.9"),
         ("grants per CPU second, all budgeted", "budgets_grants_per_cpu", "at least 0.95"),
         ("grants per CPU second, three replicas", "replicated_grants_per_cpu", ""),
-        ("one caller's latency", "callers_single_p50", "at most 1.05"),
+        ("one caller's latency", "callers_single_p50", "at most 0.71"),
         ("rate of 64 callers", "callers_concurrent", "at least 0.95"),
         ("peak rate, free capacity", "free_grants", "at least 0.95"),
         ("peak rate of 500 managers", "steady_grants", "at least 0.9"),

@@ -34,8 +34,8 @@ CLUSTERS: Final = {"one replica": 1, "three replicas": 3}
 SEMAPHORE_PEERS: Final = ("etcd", "redis")
 _COMPARED_CASE: Final = "10ms"
 _RATIOS: Final = {
-    "grants": "x (target: at least 0.95)",
-    "client_cpu": "x (target: at most 1.05)",
+    "grants": "x (target: at least 1.4)",
+    "client_cpu": "x (target: at most 0.75)",
     "server_cpu": "x",
 }
 _PAUSE_SECONDS: Final = 0.3

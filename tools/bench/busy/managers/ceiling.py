@@ -1,6 +1,7 @@
 """The highest rate of unrelated requests whose p99 stays under 100 ms beside a queue.
 
-The trees take turns, and each lowers its rate until a turn passes. A turn ends as soon as it has failed.
+The trees take turns at the same rates, from one that overloads both down to the first that each passes.
+A turn ends as soon as it has failed. One slow moment of the machine can fail a turn, so use several runs.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ TURN_SECONDS: Final = 40
 _LATENCY_MAX_SECONDS: Final = 0.1
 _STEP: Final = 0.85
 _PROBE_RATE: Final = 100
-_HEADROOM: Final = 2
+_HEADROOM: Final = 3
 """A leader that is nearly saturated batches, and then needs less CPU for a grant than at the probe's rate."""
 _WARM_UP_SECONDS: Final = 2
 
@@ -31,18 +32,17 @@ async def measure(
 ) -> dict[str, Results]:
     async with AsyncExitStack() as stack:
         sides = {}
-        rates = {}
+        rate = 0.0
         for label, tree in trees_by_label.items():
             starting = start_side(directory / label, tree, queue, _PROBE_RATE)
             sides[label] = await stack.enter_async_context(starting)
             probe = await measure_turn(sides[label], _WARM_UP_SECONDS)
-            rates[label] = _HEADROOM * probe["grants_per_cpu"][0]
+            rate = max(rate, _HEADROOM * probe["grants_per_cpu"][0])
         results: dict[str, Results] = {}
         failed_calls = dict.fromkeys(sides, 0)
         while unfinished := [label for label in sides if label not in results]:
+            assert rate >= 1, "no rate meets the target"
             for label in unfinished:
-                rate = rates[label]
-                assert rate >= 1, "no rate meets the target"
                 latencies = await _offer(sides[label], rate, seconds)
                 failed_calls[label] += await sides[label].pause()
                 log(f"{label}ceiling: {rate:.0f} a second {'passed' if latencies else 'failed'}")
@@ -54,7 +54,7 @@ async def measure(
                         "p99": (p99, "ms"),
                         "errors": (failed_calls[label], "calls, also at higher rates"),
                     }
-                rates[label] *= _STEP
+            rate *= _STEP
         return results
 
 
