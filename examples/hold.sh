@@ -261,6 +261,7 @@ supervise() {
         exec "$@"
     ) <&3 3<&- &
     hold_job=$!
+    set +e # Under `sh -e`, a failed renewal would leave the command unsupervised.
     watch_family || kill_family
     if [ "$hold_now" -ge "$hold_kill_at" ]; then
         say "lost: $hold_reply"
@@ -274,7 +275,7 @@ interrupt() {
     trap '' INT TERM HUP
     # Bash 5.2 loses a trapped signal that arrives during a command substitution, so repeat it.
     for _ in 1 2 3; do
-        kill -s USR1 $! 2>/dev/null || break
+        kill -s USR1 "${!:-}" 2>/dev/null || break
         sleep 0.2
     done
     wait
@@ -307,9 +308,9 @@ main() {
     hold_group=$(list_processes | awk -v pid=$$ '$1 == pid { print $3 }')
     hold_warning=$((hold_left < 30 ? hold_left / 6 : 5)) # The seconds from SIGTERM to SIGKILL in an outage.
     hold_renew_at=$((hold_sent + 1))
-    set +e # Under `sh -e`, a failed renewal or a killed supervisor would leave the command running.
     exec 3<&0 # A background process would get no input.
     supervise "$@" &
+    set +e # Under `sh -e`, a killed supervisor would leave the command running.
     wait $! 2>/dev/null
     hold_code=$?
     [ "$hold_code" != 137 ] || kill_family # The supervisor itself may have been killed.
