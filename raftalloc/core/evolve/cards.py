@@ -5,7 +5,7 @@ from dataclasses import replace
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, reservations, waits
 from raftalloc.core.model.events import MIGRATED, RELEASED, Ended, NodeRegistered
-from raftalloc.core.model.fleet.cards import CardsWatched, WithheldCard
+from raftalloc.core.model.fleet.cards import CardsWatched, LostGrant, WithheldCard
 from raftalloc.core.model.resources.card_identity import identify_cards
 from raftalloc.core.state.allocations.table import pack_devices, unpack_devices
 from raftalloc.core.state.deadlines import TimerType
@@ -38,10 +38,14 @@ def watch_after_end(state: State, event: Ended) -> CardsWatched | None:
     if not devices or _is_released(state, row, event):
         return None
     cards = {card.device: card for card in watch.withheld}
+    units = state.allocations.get(row, "device_amount")
+    grant = LostGrant(event.allocation_id, state.allocations.get(row, "token"), units)
     for device in devices:
-        units = state.allocations.get(row, "device_amount")
-        units += cards[device].units if device in cards else 0
-        cards[device] = WithheldCard(device, units, state.now_ms, state.now_ms)
+        old = cards.get(device, WithheldCard(device, 0, 0, 0))
+        lost = (*old.lost, grant) if state.rules.added_card_memory else ()
+        cards[device] = WithheldCard(
+            device, old.units + units, state.now_ms, state.now_ms, "", lost
+        )
     return replace(watch, withheld=tuple(cards[device] for device in sorted(cards)))
 
 

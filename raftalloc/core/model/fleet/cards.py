@@ -34,6 +34,15 @@ class ReportCards:
 
 
 @dataclass(frozen=True, slots=True)
+class LostGrant:
+    """A grant that was taken away, with its fencing token and its thousandths of one GPU."""
+
+    allocation_id: int
+    token: int
+    units: int
+
+
+@dataclass(frozen=True, slots=True)
 class WithheldCard:
     """The part of a GPU that is kept from new work.
 
@@ -43,6 +52,7 @@ class WithheldCard:
         since_ms: When they were last taken away.
         seen_ms: When a report last had a reading of it, or else `since_ms`.
         process: The process that fills it, if a report has named one.
+        lost: The grants that it is withheld for, oldest first. Those lost before rules 14 are missing.
     """
 
     device: int
@@ -50,6 +60,7 @@ class WithheldCard:
     since_ms: int
     seen_ms: int
     process: str = ""
+    lost: tuple[LostGrant, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
