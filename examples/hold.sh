@@ -110,12 +110,17 @@ print_exports() {
         def inherited(name): if own("RAFTALLOC_ENCLOSING_ALLOCATIONS") == "" then "" else own(name) end;
         def is_chosen(name): own(name) | . != "" and . != inherited("RAFTALLOC_GRANTED_THREADS");
         def chosen_threads: "OMP_NUM_THREADS" | select(is_chosen(.)) | own(.) | scan("^0*[1-9][0-9]*(?=,|$)");
+        def governing: {
+            XLA_PYTHON_CLIENT_PREALLOCATE: "^XLA_(PYTHON_)?CLIENT_(PREALLOCATE|MEM_FRACTION|ALLOCATOR)$",
+            TF_FORCE_GPU_ALLOW_GROWTH: "^TF_(FORCE_GPU_ALLOW_GROWTH|GPU_ALLOCATOR)$"
+        };
+        def is_governed: governing[.] as $names | $names and any(env | keys[]; test($names) and own(.) != "");
         def merged(name; value):
             if name == "RAFTALLOC_ENCLOSING_ALLOCATIONS" then
                 inherited(name) + "," + value | ltrimstr(",")
             elif value == "" and (name | test("^CUDA_|^RAFTALLOC_(GPU_INDICES|NODE_ID)$")) then
                 inherited(name)
-            elif name | test("^(RAFTALLOC|CUDA)_") then
+            elif name | test("^(RAFTALLOC|CUDA|XLA|TF)_") then
                 value
             elif is_chosen(name) then
                 own(name)
@@ -125,7 +130,9 @@ print_exports() {
 
         (.resources | keys[] | ascii_upcase | gsub("[^A-Z0-9]"; "_") as $kind
             | env | keys[] | select(startswith("RAFTALLOC_ATTRIBUTE_\($kind)_")) | @sh "unset \(.)"),
-        (.environment | to_entries[] | @sh "export \(.key)=\(merged(.key; .value))")
+        (select(.resources.gpu) | "unset RAFTALLOC_GRANTED_GPU_MEMORY_MIB"),
+        (.environment | to_entries[] | select(.key | is_governed | not)
+            | @sh "export \(.key)=\(merged(.key; .value))")
     '
 }
 

@@ -155,7 +155,7 @@ def card_numbers(cards: Sequence[GpuCard], visible: str) -> str:
     They differ from the node's own in a container that sees only some cards.
     """
     names = visible.split(",")
-    numbers = {gpu.uuid: gpu.index for gpu in _read_gpus([card.index for card in cards])}
+    numbers = {gpu.uuid: gpu.index for gpu in read_gpus([card.index for card in cards])}
     if cards and not numbers.keys() >= set(names):
         numbers = {gpu.uuid: gpu.index for gpu in _all_gpus()}
     return ",".join(numbers.get(name, card.index) for card, name in zip(cards, names, strict=False))
@@ -232,10 +232,11 @@ def _card_number(index: str) -> str:
 
 
 def _all_gpus() -> list[Gpu]:
-    return _read_gpus(None)
+    return read_gpus(None)
 
 
-def _read_gpus(numbers: Collection[str] | None) -> list[Gpu]:
+def read_gpus(numbers: Collection[str] | None) -> list[Gpu]:
+    """Read the cards with these numbers, or all."""
     with _open_cards(numbers) as handles:
         return [gpu for index, handle in handles.items() for gpu in _read_gpu(index, handle)]
 

@@ -203,6 +203,16 @@ def pipe_ends(pid: int, access: int) -> dict[int, str]:
     return pipes
 
 
+def has_open_file(pid: int, prefix: str) -> bool:
+    """Return whether a process has a file or device open whose path begins so. This needs Linux."""
+    with suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # The descriptor has just been closed.
+                if os.readlink(link).startswith(prefix):
+                    return True
+    return False
+
+
 def is_fork(pid: int) -> bool:
     """Return whether a process still runs the program of the one that forked it. This needs Linux."""
     with suppress(OSError, IndexError):

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.agent.card_changes import describe_card_changes
 from raftalloc.agent.card_fill import filled_units
 from raftalloc.agent.card_monitor import CardMonitor
 from raftalloc.agent.machine import Machine, discover
@@ -147,7 +148,7 @@ class NodeAgent:
                 request.node_id,
             )
             request.node_id = response.node.node_id
-        for note in (*response.notes, *response.budget_warnings):
+        for note in (*describe_card_changes(response), *response.notes, *response.budget_warnings):
             if note not in self._notes:
                 _log.warning("%s", note)
         self._notes = list(response.notes)

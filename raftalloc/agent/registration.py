@@ -4,6 +4,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftalloc.agent.card_changes import describe_card_changes
 from raftalloc.agent.machine import discover
 from raftalloc.agent.threads import in_daemon_thread
 from raftalloc.api.machine_identity import is_same_machine
@@ -48,7 +49,7 @@ async def register_this_machine(client: Client) -> str:
     request = build_report(await in_daemon_thread(discover), fleet_pb2.NodeMerge.SOURCE_PROGRAM)
     request.static = True
     response = await client.fleet.register_node(request)
-    for note in (*response.notes, *response.budget_warnings):
+    for note in (*describe_card_changes(response), *response.notes, *response.budget_warnings):
         _log.warning("%s", note)
     return response.node.node_id
 

@@ -7,7 +7,7 @@ each card's. Discovery puts that list in `gpu.card_memory_gb`, and only if the s
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.resources import card_identity
@@ -35,12 +35,14 @@ class GpuCard:
         uuid: The driver's UUID, or empty if the node has not reported it.
         model: The model name.
         busy: Whether a process without an allocation was using it at the node's last report.
+        memory_mib: Its size by the node's `gpu.memory_gb`, or None if that is unknown.
     """
 
     index: str
     uuid: str
     model: str
     busy: bool
+    memory_mib: int | None = field(default=None, compare=False)
 
     @property
     def cuda_name(self) -> str:
@@ -65,8 +67,15 @@ def list_cards(node: fleet_pb2.Node) -> tuple[GpuCard, ...]:
     # An operator who overrides the indices leaves the discovered UUIDs out of step.
     is_overridden = f"attributes.{INDICES_ATTRIBUTE}" in node.overrides
     uuids = {} if is_overridden else dict(enumerate(card_identity.read_uuids(node.attributes)))
+    sizes_mib = {number: int(1024 * float(size)) for number, size in enumerate(card_sizes(node))}
     return tuple(
-        GpuCard(indices.get(number, str(number)), uuids.get(number, ""), device.model, device.busy)
+        GpuCard(
+            indices.get(number, str(number)),
+            uuids.get(number, ""),
+            device.model,
+            device.busy,
+            sizes_mib.get(number),
+        )
         for number, device in enumerate(node.devices)
     )
 

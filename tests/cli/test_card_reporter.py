@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import time
 from pathlib import Path
 
@@ -66,6 +67,25 @@ def test_cluster_that_starts_without_register_follows_the_cards(raftalloc, cards
     while not read_node(raftalloc)["devices"][1]["busy"]:
         assert find_reporter().alive()
         time.sleep(0.5)
+
+
+def test_registration_names_the_cards_that_it_adds_or_removes(raftalloc, monkeypatch, caplog):
+    def register():
+        caplog.clear()
+        printed = raftalloc(*UP, "--register").stderr + caplog.text
+        return printed, [each["model"] for each in read_node(raftalloc)["devices"]]
+
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    for _ in range(2):
+        printed, models = register()
+        assert ("offers GPU" in printed, len(models)) == (False, 1)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    printed, models = register()
+    assert ("now offers GPU 0: " in printed, len(models)) == (True, 2)
+    assert "CUDA_VISIBLE_DEVICES allows, which is not set" in printed
+    monkeypatch.setenv(*re.search(r"register again with (\w+)=(\S*)", printed).groups())
+    printed, models = register()
+    assert ("no longer offers GPU 0: " in printed, len(models)) == (True, 1)
 
 
 def read_idle_ms(raftalloc):

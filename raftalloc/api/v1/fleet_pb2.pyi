@@ -772,6 +772,8 @@ class RegisterNodeResponse(_message.Message):
     HEARTBEAT_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     BUDGET_WARNINGS_FIELD_NUMBER: _builtins.int
+    ADDED_CARDS_FIELD_NUMBER: _builtins.int
+    REMOVED_CARDS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     heartbeat_timeout_ms: _builtins.int
@@ -786,6 +788,14 @@ class RegisterNodeResponse(_message.Message):
     def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See `ApplyQuotasResponse.budget_warnings`."""
 
+    @_builtins.property
+    def added_cards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The GPUs that an existing node has gained, as numbered by nvidia-smi."""
+
+    @_builtins.property
+    def removed_cards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The GPUs that it has lost, by their earlier numbers."""
+
     def __init__(
         self,
         *,
@@ -794,10 +804,12 @@ class RegisterNodeResponse(_message.Message):
         heartbeat_timeout_ms: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
         budget_warnings: _abc.Iterable[_builtins.str] | None = ...,
+        added_cards: _abc.Iterable[_builtins.str] | None = ...,
+        removed_cards: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_warnings", b"budget_warnings", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "index", b"index", "node", b"node", "notes", b"notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_cards", b"added_cards", "budget_warnings", b"budget_warnings", "heartbeat_timeout_ms", b"heartbeat_timeout_ms", "index", b"index", "node", b"node", "notes", b"notes", "removed_cards", b"removed_cards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent import devices, host
+from raftalloc.agent.card_share import ShareUse, measure_share
 from raftalloc.agent.threads import in_daemon_thread
 from raftalloc.cli.job.grant_end import ask_for_changes
 from raftalloc.cli.job.supervisor import notify
@@ -71,6 +72,23 @@ class UseMeter:
             await asyncio.sleep(SAMPLE_S)
         self._busy_gpus = None
 
+    async def watch_share(self, uuid: str, card_number: str) -> None:
+        """Warn once, or kill the job, if it holds more of a card's memory than its share."""
+
+        def measure() -> ShareUse | None:
+            pids = self._job.own_process_ids(host.sample_descendants)
+            return measure_share(pids, uuid, card_number)
+
+        while True:
+            await asyncio.sleep(CARD_CHECK_S)
+            use = await in_daemon_thread(measure) if 0 < self._held.get("gpu", 0) < 1 else None
+            if use and await self._exceeds("gpu", use.charged_share):
+                break
+        share_mib = self._held["gpu"] * use.card_mib
+        self._act_on_memory(
+            "gpu", f"{use.used_mib} MiB of GPU memory but holds {share_mib:.0f} MiB"
+        )
+
     def _still_held(self, names: str) -> list[str]:
         """Return the entries of a list of the job's cards, without those that a resize has taken."""
         is_current = self._allocation.id == self._granted_id and not self._allocation.lost
@@ -95,7 +113,7 @@ class UseMeter:
         excess = f"GPU {', '.join(numbers)}, which allocation {self._allocation.id} does not hold"
         # The cluster does not record which process called `acquire`.
         remedy = "do not set CUDA_VISIBLE_DEVICES in the job, unless it acquired that GPU itself"
-        self._warn("gpu", excess, remedy if visible_devices else f"request gpu=1, and {remedy}")
+        self._warn("cards", excess, remedy if visible_devices else f"request gpu=1, and {remedy}")
 
     async def finish(self) -> None:
         """Report the rest. A job that ended before its first sample reports nothing."""
@@ -121,15 +139,18 @@ class UseMeter:
         if await self._exceeds("memory", used):
             held = self._held["memory"]
             excess = f"{math.ceil(used * 1024)} MiB of memory but holds {held * 1024:.0f} MiB"
-            if self._enforce:
-                self._job.send(signal.SIGKILL)
-            self._warn("memory", excess, "killing it" if self._enforce else "request more")
+            self._act_on_memory("memory", excess)
         since, cpu_s = self._cpu_mark
         if self._sampled_at - since >= CPU_WINDOW_S:
             self._cpu_mark = self._sampled_at, self._cpu_s
             used = (self._cpu_s - cpu_s) / (self._sampled_at - since)
             if await self._exceeds("cpu", used / CPU_TOLERANCE):
                 self._warn("cpu", f"{used:.2f} cores but holds {self._held['cpu']}", "request more")
+
+    def _act_on_memory(self, kind: str, excess: str) -> None:
+        if self._enforce:
+            self._job.send(signal.SIGKILL)
+        self._warn(kind, excess, "killing it" if self._enforce else "request more")
 
     async def _exceeds(self, kind: str, used: float) -> bool:
         """Ask the cluster before the first finding, because it sends no notice of a resize."""

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.handles.nesting import JOBS_VARIABLE
 from raftalloc.client.handles.variables import ATTRIBUTE, amount_variables, variable_name
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.values.quantities import to_whole_units
 
 if TYPE_CHECKING:
@@ -26,6 +27,19 @@ _THREAD_COUNTS: Final = (
     "VECLIB_MAXIMUM_THREADS", "NUMEXPR_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS",
     "POLARS_MAX_THREADS", "GOMAXPROCS",
 )  # fmt: skip
+_SHARE_MIB: Final = "RAFTALLOC_GRANTED_GPU_MEMORY_MIB"
+_ON_DEMAND: Final = {
+    "XLA_PYTHON_CLIENT_PREALLOCATE": "false",
+    "TF_FORCE_GPU_ALLOW_GROWTH": "true",
+}
+"""These stop JAX and TensorFlow from taking most of a card in advance."""
+_RELATED: Final = {
+    "XLA_PYTHON_CLIENT_PREALLOCATE": (
+        "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_ALLOCATOR",
+    ),
+    "TF_FORCE_GPU_ALLOW_GROWTH": ("TF_GPU_ALLOCATOR",),
+}  # fmt: skip
+"""A caller who sets one of these has chosen how that framework takes memory."""
 
 
 def inherited(name: str, caller: Mapping[str, str] = os.environ) -> str:
@@ -39,6 +53,8 @@ def build_environment(
     """Return the command's environment. It keeps the kinds that only an enclosing job holds."""
     replaced = tuple(variable_name(ATTRIBUTE, f"{kind}_") for kind in allocation.resources)
     kept = {name: value for name, value in os.environ.items() if not name.startswith(replaced)}
+    if cards:
+        kept.pop(_SHARE_MIB, None)
     return kept | job_variables(allocation, cards, suppliers, os.environ)
 
 
@@ -63,7 +79,20 @@ def job_variables(
     if "cpu" in allocation.resources:
         cores = int(to_whole_units("cpu", allocation.resources["cpu"]))
         environment |= _thread_counts(str(max(1, cores)), caller)
+    if cards and allocation.resources[GPU] < DEVICE_UNITS:
+        environment |= _share_variables(allocation.resources[GPU], cards[0], caller)
     return environment
+
+
+def _share_variables(units: int, card: GpuCard, caller: Mapping[str, str]) -> dict[str, str]:
+    variables = {
+        name: value
+        for name, value in _ON_DEMAND.items()
+        if not any(map(caller.get, (name, *_RELATED[name])))
+    }
+    if card.memory_mib:
+        variables[_SHARE_MIB] = str(card.memory_mib * units // DEVICE_UNITS)
+    return variables
 
 
 def _thread_counts(count: str, caller: Mapping[str, str]) -> dict[str, str]:

@@ -23,6 +23,7 @@ from raftalloc.core.model.fleet.node_assignments import UNPLACED
 from raftalloc.core.model.fleet.offers import offered_kinds
 from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.resources.card_identity import identify_cards
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.core.query import views
 from raftalloc.core.query.withheld_cards import sees_processes
@@ -70,6 +71,13 @@ def _is_repriced(old: NodeRegistered | None, new: NodeRegistered) -> bool:
     if old is None:
         return False
     return price_class(old.attributes, old.devices) != price_class(new.attributes, new.devices)
+
+
+def _cards_only_in(node: NodeRegistered | None, other: NodeRegistered | None) -> list[str]:
+    if node is None or other is None:
+        return []
+    others = identify_cards(other)
+    return [card.number for card in identify_cards(node) if not any(map(card.matches, others))]
 
 
 def _machine_keys(request: fleet_pb2.RegisterNodeRequest) -> list[str]:
@@ -184,12 +192,15 @@ class FleetServicer:
         ]
         if command.provider:
             notes += self._note_pooling(command.node_id, before, call)
+        after = self._engine.state.fleet.find(command.node_id)
         return fleet_pb2.RegisterNodeResponse(
             node=responses.node_to_proto(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
             notes=notes,
             budget_warnings=budget_warnings,
+            added_cards=_cards_only_in(after, before),
+            removed_cards=_cards_only_in(before, after),
         )
 
     def _note_pooling(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:

@@ -49,6 +49,7 @@ from raftalloc.client.handles.pinning import (
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.client.handles.variables import supplier_variables
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.resources.custom_kinds import has_open_scope
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.text import quote
@@ -101,7 +102,10 @@ class JobOptions:
     """Option group that describes how the command is run."""
 
     enforce: Annotated[
-        bool, typer.Option("--enforce", help="Kill the command if it exceeds its memory.")
+        bool,
+        typer.Option(
+            "--enforce", help="Kill the command if it exceeds its memory or its share of a GPU."
+        ),
     ] = False
     survive_outage: Annotated[
         bool,
@@ -185,8 +189,9 @@ def run(
     notice_ms = arguments.parse_duration(job.notice, field="notice")
     if 0 < request.duration_ms <= notice_ms:
         raise InvalidRequest("notice", "would stop the command at once", "use less than --duration")
-    if job.enforce and "memory" not in request.resources:
-        raise InvalidRequest("enforce", "needs an amount of memory", "for example, add memory=4Gi")
+    if job.enforce and not _has_memory_limit(request):
+        problem = "needs an amount of memory, or a share of a GPU"
+        raise InvalidRequest("enforce", problem, "for example, add memory=4Gi")
     if shutil.which(command[0]) is None:  # Fail before waiting in the queue.
         exists = os.sep in command[0] and Path(command[0]).exists()
         raise _start_failure(connection, command[0], errno.EACCES if exists else errno.ENOENT)
@@ -194,6 +199,11 @@ def run(
     exit_code = connection.call(runner.run)
     runner.pass_on_interrupt()
     raise typer.Exit(exit_code)
+
+
+def _has_memory_limit(request: allocator_pb2.AllocateRequest) -> bool:
+    is_share = request.gpu_memory_mib or 0 < request.resources.get(GPU, 0) < DEVICE_UNITS
+    return bool(is_share) or "memory" in request.resources
 
 
 def _with_defaults(options: JobRequestOptions) -> JobRequestOptions:
@@ -293,6 +303,10 @@ class _Runner:
         if grant.devices:
             watchers.append(
                 asyncio.create_task(meter.watch_gpu_use(grant.devices, grant.card_numbers))
+            )
+        if len(allocation.gpus) == 1 and grant.devices:
+            watchers.append(
+                asyncio.create_task(meter.watch_share(grant.devices, grant.card_numbers))
             )
         if self._host_offers_gpus:
             watchers.append(asyncio.create_task(meter.watch_cards(environment[DEVICES])))

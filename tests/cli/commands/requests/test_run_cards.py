@@ -26,12 +26,26 @@ class FileCard(Card):
 
     pids = property(read_pids, lambda *_: None)
 
+    def read_details(self):
+        path = Path("mib")
+        return [(pid, "python", int(path.read_text())) for pid in self.pids if path.exists()]
+
+    process_details = property(read_details, lambda *_: None)
+    used_mib = property(lambda self: sum(each[2] for each in self.process_details), lambda *_: None)
+
     def read_open_s(self):
         return 600 if Path("driver-hangs").exists() else 0
 
     open_s = property(read_open_s, lambda *_: None)
 
 install([FileCard("GPU-a"), FileCard("GPU-b"), FileCard("GPU-c")], setattr)
+if Path("in-container").exists():
+    from raftalloc.agent import card_share, host
+    host.has_host_pids = lambda: False
+    card_share.DEVICE_FILES = str(Path("nvidia0").resolve())
+else:
+    from raftalloc.agent import host
+    host.has_host_pids = lambda: True
 main()
 """
 
@@ -43,6 +57,7 @@ def cluster(tmp_path_factory):
         "hostname": os.uname().nodename,
         "gpu.indices": "4,5,6",
         "gpu.uuids.0": "GPU-a,GPU-b,GPU-c",
+        "gpu.memory_gb": "80",
     }
     with (
         single_replica(tmp_path_factory.mktemp("cards")) as cluster,
@@ -62,11 +77,11 @@ def start(cluster, tmp_path):
         "RAFTALLOC_TLS_DIRECTORY": cluster.config.tls.directory,
         "RUN": f"{sys.executable} run.py run",
     }
-    return lambda words: subprocess.Popen(
+    return lambda words, **variables: subprocess.Popen(
         f"exec $RUN {words}",
         shell=True,
         cwd=tmp_path,
-        env=environment,
+        env=environment | variables,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -100,6 +115,58 @@ def test_job_on_a_colleagues_card_gets_one_warning(start, resources, remedy):
 def test_job_on_one_of_its_own_cards_gets_no_warning(start, runs):
     job = start(f"{runs} env CUDA_VISIBLE_DEVICES=2 sh -c 'echo $$ >GPU-c; sleep 5'")
     assert job.communicate()[0] == ""
+
+
+SHARE_VARIABLES = (
+    "XLA_PYTHON_CLIENT_PREALLOCATE",
+    "TF_FORCE_GPU_ALLOW_GROWTH",
+    "RAFTALLOC_GRANTED_GPU_MEMORY_MIB",
+)
+
+
+@pytest.mark.parametrize(
+    ("runs", "variables", "expected"),
+    [
+        ("gpu=1/4", {}, ["false", "true", "20480"]),
+        ("gpu=10Gi", {"XLA_CLIENT_MEM_FRACTION": ".1"}, ["", "true", "10240"]),
+        ("gpu=1/4", {"TF_FORCE_GPU_ALLOW_GROWTH": "false"}, ["false", "false", "20480"]),
+        ("gpu=1", {}, ["", "", ""]),
+        ("gpu=1/4 -- $RUN gpu=1", {}, ["false", "true", ""]),
+    ],
+)
+def test_only_a_share_gets_variables_for_its_memory(start, runs, variables, expected):
+    script = "echo " + ",".join(f"${name}" for name in SHARE_VARIABLES)
+    job = start(f"{runs} -- sh -c '{script}'", **variables)
+    assert job.communicate()[0].strip().split(",") == expected
+
+
+FILL = "echo {mib} >mib; echo $$ >$CUDA_VISIBLE_DEVICES"
+"""A quarter of the fake card has 20,389 MiB."""
+
+
+def test_job_that_outgrows_its_share_gets_one_warning(start):
+    job = start(f"gpu=1/4 -- sh -c '{FILL.format(mib=21_500)}; cat'")
+    assert "21500 MiB of GPU memory but holds 20390 MiB; request more" in job.stdout.readline()
+    assert (job.communicate()[0], job.returncode) == ("", 0)
+
+
+@pytest.mark.parametrize(
+    ("script", "is_in_container", "code"),
+    [
+        (FILL.format(mib=21_500), False, 137),
+        (FILL.format(mib=21_300), False, 0),
+        (f"exec 3>nvidia0; {FILL.format(mib=70_000)}", True, 137),
+        pytest.param(FILL.format(mib=70_000), True, 0, marks=pytest.mark.heavy),
+        pytest.param(FILL.format(mib=70_000).replace("$$", "1"), False, 0, marks=pytest.mark.heavy),
+    ],
+    ids=["over", "context", "container", "chance match", "neighbour"],
+)
+def test_enforce_kills_only_for_the_jobs_own_excess(start, tmp_path, script, is_in_container, code):
+    if is_in_container:
+        (tmp_path / "in-container").touch()
+    job = start(f"gpu=1/4 --enforce -- sh -c '{script}; sleep {600 if code else 5}; true'")
+    output = job.communicate(timeout=WAIT_TIMEOUT_S)[0]
+    assert (job.returncode, "GPU memory" in output) == (code, bool(code))
 
 
 def test_driver_that_hangs_costs_no_lease_signal_or_exit(start):

@@ -218,7 +218,7 @@ def run_variables(cluster, tenant, tmp_path):
 
 @pytest.fixture(scope="module")
 def _devices(manager):
-    here = {"hostname": os.uname().nodename}
+    here = {"hostname": os.uname().nodename, "gpu.memory_gb": "24"}
     manager.register_node("here", {"cpu": 4, "gpu": 1}, devices=["L4"], attributes=here)
     manager.register_node(
         "away", {"cpu": 4, "gpu": 1}, devices=["L4"], attributes={"hostname": "b"}
@@ -237,6 +237,11 @@ ENCLOSING = {
     "OMP_NUM_THREADS": "8",
     "MKL_NUM_THREADS": "7",
 }
+SHARE = {
+    "RAFTALLOC_GRANTED_GPU_MEMORY_MIB": "12288",
+    "XLA_PYTHON_CLIENT_PREALLOCATE": "false",
+    "TF_FORCE_GPU_ALLOW_GROWTH": "true",
+}
 
 
 @pytest.mark.usefixtures("_devices")
@@ -244,6 +249,9 @@ ENCLOSING = {
     ("resources", "variables", "expected"),
     [
         ({"gpu": 1, "cpu": 2}, {}, {"CUDA_VISIBLE_DEVICES": "0", "RAFTALLOC_NODE_ID": "here"}),
+        ({"gpu": 0.5, "cpu": 2}, {"OMP_NUM_THREADS": "3"}, SHARE),
+        ({"gpu": 0.5}, {"XLA_CLIENT_MEM_FRACTION": ".4", "TF_FORCE_GPU_ALLOW_GROWTH": "false"}, {}),
+        ({"gpu": 1}, ENCLOSING | SHARE, {}),
         ({"phone": 1}, {}, {"RAFTALLOC_ATTRIBUTE_PHONE_SERIAL": HOSTILE}),
         ({"deploy": 1}, {"CUDA_VISIBLE_DEVICES": "3", "url": "mine"}, {"url": "mine"}),
         ({"cpu": 2}, {"OMP_NUM_THREADS": "3,1"}, {"GOMAXPROCS": "3"}),
