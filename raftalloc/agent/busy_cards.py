@@ -41,7 +41,9 @@ class BusyCardReporter:
         if node is None or not (node.devices and node.static):
             return
         use = self._monitor.describe(node)
-        if self._is_report_due(node, use.busy_devices) or _frees_card(node, use):
+        use.only_fills = not self._is_report_due(node, use.busy_devices)
+        # The agent whose load the node shows may have stopped, and only a reading returns a card.
+        if not use.only_fills or any(device.withheld for device in node.devices):
             request = fleet_pb2.HeartbeatRequest(node_ids=[node.node_id], measured=[use])
             await client.fleet.heartbeat(request)
 
@@ -61,12 +63,3 @@ class BusyCardReporter:
         self._outdated_since = min(self._outdated_since, loop_time()) if is_outdated else math.inf
         # A report would erase the load that an agent or a program has sent, so wait until that is gone.
         return not node.measured or loop_time() - self._outdated_since >= AGENT_DELAY_S
-
-
-def _frees_card(node: fleet_pb2.Node, use: fleet_pb2.NodeUse) -> bool:
-    """Return whether a withheld card is free. The agent whose load the node shows may have stopped."""
-    devices = node.devices
-    return any(
-        devices[fill.device].withheld and fill.units <= devices[fill.device].used
-        for fill in use.fills
-    )

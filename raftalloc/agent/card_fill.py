@@ -1,16 +1,18 @@
-"""Tell how much of a card is filled by work, which decides when a withheld card returns to service."""
+"""Describe what uses a card, which decides when a withheld card returns to service.
 
-from typing import TYPE_CHECKING, Final
+The cluster compares raw readings. It needs `filled_units` and the largest process only under rules 13.
+"""
+
+from typing import TYPE_CHECKING
 
 from raftalloc.agent.devices import BUSY_PERCENT
 from raftalloc.api.v1 import fleet_pb2
+from raftalloc.core.model.fleet.card_memory import DESKTOP_UNITS_MAX
+from raftalloc.core.model.fleet.cards import PROCESSES_MAX
 from raftalloc.core.model.quantities import DEVICE_UNITS
 
 if TYPE_CHECKING:
     from raftalloc.agent.devices import Gpu
-
-DESKTOP_UNITS_MAX: Final = DEVICE_UNITS // 2
-"""Processes that only draw count as a desktop up to this much memory, and as a renderer above it."""
 
 
 def filled_units(gpu: Gpu) -> int:
@@ -35,7 +37,21 @@ def _only_draws(gpu: Gpu) -> bool:
 
 def describe_fill(device: int, gpu: Gpu) -> fleet_pb2.CardFill:
     """Describe a card, with the largest process that computes on it, or else the largest that draws."""
-    fill = fleet_pb2.CardFill(device=device, units=filled_units(gpu))
+    fill = fleet_pb2.CardFill(
+        device=device,
+        units=filled_units(gpu),
+        memory_mib=(gpu.memory_bytes or 0) >> 20,
+        used_mib=gpu.memory_used_bytes >> 20,
+        working=(gpu.busy_percent or 0) >= BUSY_PERCENT,
+    )
+    # Some drivers give the ID 0 to a process in another container.
+    for each in [each for each in gpu.processes if each.pid][:PROCESSES_MAX]:
+        fill.processes.add(
+            process_id=each.pid,
+            name=each.name.encode(errors="replace").decode(),
+            used_mib=each.used_mib,
+            only_draws=each.pid not in gpu.process_ids,
+        )
     computing = [each for each in gpu.processes if each.pid in gpu.process_ids]
     if fill.units and (processes := computing or gpu.processes):
         fill.process_id = processes[0].pid

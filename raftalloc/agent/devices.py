@@ -76,7 +76,7 @@ class Gpu:
         index: The number shown by nvidia-smi, or `GPU:INSTANCE` for a MIG instance.
         engines: The engines that it has, by name.
         process_ids: The processes that have a compute context on it.
-        processes: The compute and graphics processes on a GPU that is in use, the largest first.
+        processes: The compute and graphics processes, the largest first.
     """
 
     index: str
@@ -293,7 +293,7 @@ def _read_gpu(index: int, parent: object) -> Iterator[Gpu]:
             memory_used_bytes=0 if use is None else use.used,
             process_ids=frozenset(process.pid for process in processes),
         )
-        yield replace(gpu, processes=_name_processes(handle, processes)) if gpu.is_in_use else gpu
+        yield replace(gpu, processes=_name_processes(handle, processes))
 
 
 def _name_processes(handle: object, computing: Sequence[Any]) -> tuple[GpuProcess, ...]:

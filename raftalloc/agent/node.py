@@ -8,6 +8,7 @@ the cluster does not count that time against the timeout.
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.card_changes import describe_card_changes
@@ -34,8 +35,8 @@ RETRY_MARGIN_S: Final = 4.0
 """The part of the heartbeat timeout that is kept for retries."""
 INTERVAL_S_MIN: Final = 0.05
 DISCOVERY_INTERVAL_S: Final = 60.0
-CARD_REPORT_INTERVAL_S: Final = 12.0
-"""The most time between heartbeats that carry idle times, which the leader soon forgets."""
+CARD_REPORT_INTERVAL_S: Final = 6.0
+"""The most time between heartbeats that carry readings, so that a free card returns within ten seconds."""
 CARD_CHECK_S: Final = 1.0
 """How often the agent looks for a card that a process has left, which it reports at once."""
 
@@ -109,7 +110,13 @@ class NodeAgent:
         """
         if self._task is not None:
             raise InvalidRequest("NodeAgent", "is already started", "create a new NodeAgent")
+        if self._sample_utilization is not None:
+            # Waiting work may start at the registration, and is judged by the reading before it.
+            await self._cards.measure()
         await self.register()
+        if self._measures_cards and self._timeout_s:
+            with suppress(Unavailable, OutcomeUnknown):
+                await self._heartbeat()
         self._task = asyncio.create_task(self._run(), name=f"node-agent-{self.node_id}")
 
     async def stop(self) -> None:

@@ -20,7 +20,7 @@ from raftalloc.core.model.cluster.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.cluster.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.events import ReservationDefined
 from raftalloc.core.model.fleet import node_assignments, node_layers, pools
-from raftalloc.core.model.fleet.cards import CardFill, ReportCards
+from raftalloc.core.model.fleet.cards import UNLISTED, CardFill, CardProcess, ReportCards
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.quotas import adjustments, periods
 from raftalloc.core.model.quotas.billing_calendar import SetCalendar
@@ -689,10 +689,20 @@ class Workload:
             CardFill(device, self.pick(0, 0, 400, 900), self.pick("", "process 7 (python)"))
             for device in range(self.pick(1, 2, 4))
         )
+        if self.state.rules.added_card_memory and self.pick(False, True, True):
+            cards = tuple(map(self._with_processes, cards))
         read_ms = max(self.state.now_ms - self.pick(0, 0, 3_000), 0)
         return ReportCards(
             node_id or self.node_id(), cards, read_ms, self.pick(self.period(), 600_000)
         )
+
+    def _with_processes(self, fill: CardFill) -> CardFill:
+        listed = (
+            CardProcess(pid, self.pick(0, 50, 300), self.pick(False, False, True), "python")
+            for pid in self.pick((), (), (7,), (8,), (7, 8, 9))
+        )
+        processes = CardProcess(UNLISTED, self.pick(0, 0, 200)), *listed
+        return replace(fill, processes=processes, is_working=self.pick(False, True))
 
     def set_pool(self) -> pools.SetPool:
         tenants = self.pick((), (), ("team",), ("c",))

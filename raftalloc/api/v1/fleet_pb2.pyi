@@ -882,6 +882,7 @@ class NodeUse(_message.Message):
     IDLE_CARDS_FIELD_NUMBER: _builtins.int
     IDLE_AGE_MS_FIELD_NUMBER: _builtins.int
     FILLS_FIELD_NUMBER: _builtins.int
+    ONLY_FILLS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The reporting node. It must appear in `node_ids` and cannot be a provider."""
     idle_cards: _builtins.str
@@ -890,6 +891,8 @@ class NodeUse(_message.Message):
     """
     idle_age_ms: _builtins.int
     """How long ago the reading of `idle_ms` was taken."""
+    only_fills: _builtins.bool
+    """Record only `fills`, and keep the load, busy GPUs and idle times that another reporter has sent."""
     @_builtins.property
     def shares(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The utilization by kind, in thousandths of capacity, from 0 to 1000. Kinds that the node does
@@ -923,10 +926,11 @@ class NodeUse(_message.Message):
         idle_cards: _builtins.str = ...,
         idle_age_ms: _builtins.int = ...,
         fills: _abc.Iterable[Global___CardFill] | None = ...,
+        only_fills: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "fills", b"fills", "idle_age_ms", b"idle_age_ms", "idle_cards", b"idle_cards", "idle_ms", b"idle_ms", "node_id", b"node_id", "shares", b"shares"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_devices", b"busy_devices", "fills", b"fills", "idle_age_ms", b"idle_age_ms", "idle_cards", b"idle_cards", "idle_ms", b"idle_ms", "node_id", b"node_id", "only_fills", b"only_fills", "shares", b"shares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -942,6 +946,10 @@ class CardFill(_message.Message):
     UNITS_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
     PROCESS_NAME_FIELD_NUMBER: _builtins.int
+    MEMORY_MIB_FIELD_NUMBER: _builtins.int
+    USED_MIB_FIELD_NUMBER: _builtins.int
+    WORKING_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
     device: _builtins.int
     """The GPU's number on the node."""
     units: _builtins.int
@@ -950,6 +958,18 @@ class CardFill(_message.Message):
     """The process that fills the most, or 0 if it is unknown."""
     process_name: _builtins.str
     """That process's name. Its first 40 characters are kept."""
+    memory_mib: _builtins.int
+    """The GPU's memory. If it is set, the fields below replace `units` and the process above, except
+    while the cluster runs the rules of 0.13.0.
+    """
+    used_mib: _builtins.int
+    """The memory in use, whoever uses it."""
+    working: _builtins.bool
+    """Whether one of its engines is busy for a tenth of the time or more."""
+    @_builtins.property
+    def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CardProcess]:
+        """The largest processes on it, at most 16. Empty if the driver lists none."""
+
     def __init__(
         self,
         *,
@@ -957,14 +977,52 @@ class CardFill(_message.Message):
         units: _builtins.int = ...,
         process_id: _builtins.int = ...,
         process_name: _builtins.str = ...,
+        memory_mib: _builtins.int = ...,
+        used_mib: _builtins.int = ...,
+        working: _builtins.bool = ...,
+        processes: _abc.Iterable[Global___CardProcess] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "process_id", b"process_id", "process_name", b"process_name", "units", b"units"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "memory_mib", b"memory_mib", "process_id", b"process_id", "process_name", b"process_name", "processes", b"processes", "units", b"units", "used_mib", b"used_mib", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CardFill: _TypeAlias = CardFill  # noqa: Y015
+
+@_typing.final
+class CardProcess(_message.Message):
+    """A process on a GPU."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    USED_MIB_FIELD_NUMBER: _builtins.int
+    ONLY_DRAWS_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.int
+    """The driver's ID for it, from 1. It is only compared between readings."""
+    name: _builtins.str
+    """The program's name. Its first 40 characters are kept."""
+    used_mib: _builtins.int
+    """Its memory on this GPU, or 0 if the driver does not tell."""
+    only_draws: _builtins.bool
+    """True if it has no compute context, as with a desktop."""
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+        used_mib: _builtins.int = ...,
+        only_draws: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "only_draws", b"only_draws", "process_id", b"process_id", "used_mib", b"used_mib"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CardProcess: _TypeAlias = CardProcess  # noqa: Y015
 
 @_typing.final
 class MeasureNodeRequest(_message.Message):

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from raftalloc.core.decide import card_readings, cards_rules13
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.fleet.cards import CardsWatched, ReportCards
@@ -32,19 +33,12 @@ def build_watch(state: State, command: ReportCards) -> CardsWatched | None:
     # On Kubernetes, the kubelet chooses the cards.
     if not fills or CLUSTER_ATTRIBUTE in dict(node.attributes):
         return None
-    row = fleet.row(command.node_id)
-    previous = fleet.card_watches.get(row, CardsWatched(command.node_id))
-    withheld = []
-    for card in previous.withheld:
-        fill = fills.get(card.device)
-        # An earlier reading does not show what the holder did with the rest of its grant.
-        if fill is None or command.read_ms < card.since_ms:
-            if state.now_ms < card.seen_ms + command.valid_ms:
-                withheld.append(card)
-        elif fill.units > fleet.device_used.item(row, card.device):  # More than the live shares.
-            withheld.append(replace(card, seen_ms=state.now_ms, process=fill.process))
+    previous = fleet.card_watches.get(fleet.row(command.node_id), CardsWatched(command.node_id))
     devices = previous.devices | pack_devices(fills)
-    return CardsWatched(command.node_id, devices, state.now_ms + command.valid_ms, tuple(withheld))
+    watch = replace(previous, devices=devices, until_ms=state.now_ms + command.valid_ms)
+    rule = card_readings if state.rules.added_card_memory else cards_rules13
+    judged: CardsWatched = rule.apply_fills(state, watch, command, fills)
+    return judged
 
 
 def return_cards(state: State, row: int) -> Iterator[CardsWatched]:

@@ -27,7 +27,7 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.accounting.billing import MeterReading
 from raftalloc.core.model.accounting.costs import EarlierZone, Price, TokenPrice
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
-from raftalloc.core.model.fleet.cards import CardFill, WithheldCard
+from raftalloc.core.model.fleet.cards import CardFill, CardReading, CardUse, WithheldCard
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.adjustments import Reason
@@ -323,6 +323,8 @@ FIELD_TYPES: dict[Any, FieldType] = {
     tuple[TokenPrice, ...]: _nested_type(tuple[TokenPrice, ...]),
     tuple[EarlierZone, ...]: _nested_type(tuple[EarlierZone, ...]),
     tuple[CardFill, ...]: _nested_type(tuple[CardFill, ...]),
+    tuple[CardReading, ...]: _nested_type(tuple[CardReading, ...]),
+    tuple[CardUse, ...]: _nested_type(tuple[CardUse, ...]),
     tuple[WithheldCard, ...]: _nested_type(tuple[WithheldCard, ...]),
     tuple[int, ...]: _nested_type(tuple[int, ...]),
 }

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, reservations, waits
-from raftalloc.core.model.events import MIGRATED, RELEASED, Ended, NodeRegistered
-from raftalloc.core.model.fleet.cards import CardsWatched, LostGrant, WithheldCard
+from raftalloc.core.model.events import LEASE_EXPIRED, MIGRATED, RELEASED, Ended, NodeRegistered
+from raftalloc.core.model.fleet.cards import CardsWatched, CardUse, LostGrant, WithheldCard
 from raftalloc.core.model.resources.card_identity import identify_cards
+from raftalloc.core.state import card_uses
 from raftalloc.core.state.allocations.table import pack_devices, unpack_devices
 from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.root import State
@@ -19,8 +20,10 @@ def apply_watch(state: State, event: CardsWatched) -> None:
     assert row >= 0, "card report for an unknown node"
     before = {card.device: card.units for card in fleet.withheld_cards(row)}
     after = {card.device: card.units for card in event.withheld}
+    previous = fleet.card_watches.get(row)
     fleet.set_card_watch(row, event)
-    state.deadlines.push(event.until_ms, TimerType.CARD_REPORT, event.node_id)
+    if previous is None or previous.until_ms != event.until_ms:
+        state.deadlines.push(event.until_ms, TimerType.CARD_REPORT, event.node_id)
     if before or after:
         invalidation.on_cards_withheld(state, row)
     if before.keys() - after.keys():
@@ -29,24 +32,39 @@ def apply_watch(state: State, event: CardsWatched) -> None:
 
 
 def watch_after_end(state: State, event: Ended) -> CardsWatched | None:
-    """Return the watch that withholds an ending allocation's GPUs, or None if they are free at once."""
+    """Return the watch that follows an allocation's end, or None if it stays the same."""
     watch = state.fleet.card_watches.get(state.fleet.row(event.node_id))
     if watch is None:
         return None
     row = state.allocations.row(event.allocation_id)
     devices = unpack_devices(state.allocations.get(row, "devices") & watch.devices)
-    if not devices or _is_released(state, row, event):
+    if not devices:
+        return None
+    is_released = _is_released(state, row, event)
+    lost: dict[int, LostGrant] = {}
+    if state.rules.added_card_memory:
+        watch, uses = card_uses.end_uses(state, watch, row, is_released=is_released)
+        lost = {use.device: _build_lost(state, watch, event, use) for use in uses}
+    elif is_released:
         return None
     cards = {card.device: card for card in watch.withheld}
-    units = state.allocations.get(row, "device_amount")
-    grant = LostGrant(event.allocation_id, state.allocations.get(row, "token"), units)
-    for device in devices:
+    for device in () if is_released else devices:
         old = cards.get(device, WithheldCard(device, 0, 0, 0))
-        lost = (*old.lost, grant) if state.rules.added_card_memory else ()
-        cards[device] = WithheldCard(
-            device, old.units + units, state.now_ms, state.now_ms, "", lost
-        )
+        units = old.units + state.allocations.get(row, "device_amount")
+        grants = (*old.lost, lost[device]) if lost else ()
+        cards[device] = WithheldCard(device, units, state.now_ms, state.now_ms, lost=grants)
     return replace(watch, withheld=tuple(cards[device] for device in sorted(cards)))
+
+
+def _build_lost(state: State, watch: CardsWatched, event: Ended, use: CardUse) -> LostGrant:
+    if event.reason != LEASE_EXPIRED:  # Its holder was alive, so an earlier exit was not its own.
+        latest = (each.processes for each in watch.readings if each.device == use.device)
+        present = {each.pid for each in next(latest, ())}
+        use = replace(use, counted=tuple(pid for pid in use.counted if pid in present))
+    row = state.allocations.row(event.allocation_id)
+    token, units = state.allocations.get(row, "token"), state.allocations.get(row, "device_amount")
+    others = sum(len(card.lost) for card in watch.withheld if card.device == use.device)
+    return LostGrant(event.allocation_id, token, units, use, 1 + others)
 
 
 def _is_released(state: State, row: int, event: Ended) -> bool:
@@ -68,7 +86,10 @@ def before_registration(state: State, event: NodeRegistered) -> None:
     devices = watch.devices & pack_devices(kept)
     if devices != watch.devices:
         withheld = tuple(card for card in watch.withheld if card.device in kept)
-        apply_watch(state, replace(watch, devices=devices, withheld=withheld))
+        readings = tuple(each for each in watch.readings if each.device in kept)
+        uses = tuple(use for use in watch.uses if use.device in kept)
+        watch = replace(watch, devices=devices, withheld=withheld, readings=readings, uses=uses)
+        apply_watch(state, watch)
 
 
 def extend_watches(state: State, outage_ms: int) -> None:

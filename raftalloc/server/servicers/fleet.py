@@ -280,6 +280,9 @@ class FleetServicer:
             if may_report_idleness(self._engine.state, call.authority, node_id)
         }
         unowned = check_reported(self._engine.state, call.authority, (*node_ids, *measured))
+        for load in request.measured:
+            if load.only_fills:
+                del measured[load.node_id]
         unknown = self._ticker.heartbeat(node_ids, measured, requests.parse_busy_devices(request))
         self._ticker.record_idle_gpus(idle_ms)
         await self._claim(unowned, call)

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
 from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
+from raftalloc.core.model.events import NodeRemoved
+from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries
@@ -150,7 +152,8 @@ class Ticker:
         now_ms = self._cluster_clock.now_ms()
         state = self._engine.state
         for node_id, report in reports.items():
-            self._gpus.record(state, node_id, report, now_ms)
+            if report.idle_ms:
+                self._gpus.record(state, node_id, report, now_ms)
             if report.fills and report.describes(state.fleet.find(node_id)):
                 command = ReportCards(node_id, report.fills, now_ms - report.age_ms, REPORT_TTL_MS)
                 if self._cards.record(state, command, now_ms):
@@ -195,6 +198,8 @@ class Ticker:
     def _track_nodes(self, applied: AppliedEntry) -> None:
         if self._tracked_term:
             self._heartbeats.apply_events(applied.events, self._outages.serving_time())
+            for event in filter_by_type(applied.events, NodeRemoved):
+                self._cards.forget(event.node_id)
 
     def _on_applied(self, _applied: AppliedEntry) -> None:
         if self._wakeup is not None and self._proposer.is_active_leader:

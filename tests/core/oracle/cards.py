@@ -38,6 +38,9 @@ class Cards:
             assert has_expired or isinstance(command, Uncordon), "cards returned without a cause"
             assert not event.withheld
             return
+        if event.readings:
+            self._check_readings(event, command)
+            return
         fills = {each.device: each.units for each in command.cards}
         expected = {}
         for card in self.withheld(event.node_id):
@@ -48,6 +51,22 @@ class Cards:
             if stays:
                 expected[card.device] = card.units
         assert {card.device: card.units for card in event.withheld} == expected
+
+    def _check_readings(self, event: CardsWatched, command: ReportCards) -> None:
+        """Check the bounds that hold whatever came before a grant. `test_card_truth.py` checks the rest."""
+        read = {each.device for each in event.readings if each.read_ms == command.read_ms}
+        fills = {each.device: each for each in command.cards if each.device in read}
+        kept = {card.device: card.units for card in event.withheld}
+        for card in self.withheld(event.node_id):
+            units, fill = kept.pop(card.device, 0), fills.get(card.device)
+            if fill is None or command.read_ms < card.since_ms:
+                assert units == card.units * (self.now_ms < card.seen_ms + command.valid_ms)
+            elif fill.processes:
+                is_small = sum(each.units for each in fill.processes) < 100
+                assert units <= (0 if is_small and not fill.is_working else card.units)
+            else:
+                assert units <= (card.units if fill.units else 0)
+        assert not kept, "a report withheld a card"
 
     def _shares(self, node_id: str, device: int) -> int:
         grants = [live.grant for live in self.live.values() if live.grant.node_id == node_id]

@@ -27,7 +27,16 @@ from raftalloc.core.model.events import (
     NodeMeasured,
 )
 from raftalloc.core.model.fleet import node_assignments, pools
-from raftalloc.core.model.fleet.cards import CardFill, CardsWatched, ReportCards, WithheldCard
+from raftalloc.core.model.fleet.cards import (
+    CardFill,
+    CardProcess,
+    CardReading,
+    CardsWatched,
+    CardUse,
+    LostGrant,
+    ReportCards,
+    WithheldCard,
+)
 from raftalloc.core.model.fleet.drains import DrainTried
 from raftalloc.core.model.quotas.adjustments import (
     FLEET,

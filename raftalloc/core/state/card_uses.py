@@ -1,0 +1,113 @@
+"""Find the reading that came before each grant of a watched GPU.
+
+Granting records nothing. A grant gets its `CardUse` at its node's next report, or when it ends, and the
+stored reading is then still the last one that was logged before it.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core import work
+from raftalloc.core.model.fleet.card_memory import rebase
+from raftalloc.core.model.fleet.cards import CardsWatched, CardUse, LostGrant, WithheldCard
+
+if TYPE_CHECKING:
+    from raftalloc.core.state.root import State
+
+LIVE_USES_MAX: Final = 16
+"""For any further share of one card, the card counts as having been empty."""
+_ENDED_USES_MAX: Final = 4
+
+
+def list_gpu_rows(state: State, node_id: str) -> list[int]:
+    """Return the table rows of a node's allocations that have GPUs, oldest first."""
+    table = state.allocations
+    rows = work.counted(table.supplier_index.rows(state.fleet.row(node_id)), 1)
+    return sorted(
+        (row for row in rows if table.get(row, "devices")), key=lambda row: table.get(row, "token")
+    )
+
+
+def add_uses(state: State, watch: CardsWatched, rows: Iterable[int]) -> list[CardUse]:
+    """Return the watch's uses, with one for each watched GPU of these allocations."""
+    table = state.allocations
+    uses = list(watch.uses)
+    known = {(use.allocation_id, use.device) for use in uses if not use.ended_ms}
+    known_ids = {allocation_id for allocation_id, _ in known}
+    live_counts = Counter(device for _, device in known)
+    for row in work.counted(rows, 5):
+        allocation_id = table.get(row, "id")
+        for device in table.devices(row):
+            is_new = watch.devices >> device & 1 and (allocation_id, device) not in known
+            if is_new and live_counts[device] < LIVE_USES_MAX:
+                live_counts[device] += 1
+                since = "devices_changed_ms" if allocation_id in known_ids else "granted_ms"
+                started_ms = max(table.get(row, since), table.get(row, "granted_ms"))
+                holder = state.strings.text(table.get(row, "agent"))
+                _begin(watch, uses, CardUse(device, allocation_id, holder, started_ms))
+    return uses
+
+
+def end_uses(
+    state: State, watch: CardsWatched, row: int, *, is_released: bool
+) -> tuple[CardsWatched, list[CardUse]]:
+    """Return the watch after an allocation's end, and the allocation's uses if it was taken away."""
+    allocation_id = state.allocations.get(row, "id")
+    devices = [device for device in state.allocations.devices(row) if watch.devices >> device & 1]
+    own = {device: CardUse(device, allocation_id) for device in devices}
+    uses = []
+    for use in work.counted(add_uses(state, watch, (row,)), 2):
+        if use.device not in own or use.ended_ms:
+            uses.append(use)
+        elif use.allocation_id == allocation_id:
+            own[use.device] = use
+        else:  # The next process to leave is probably not this neighbour's.
+            uses.append(replace(use, counted=()))
+    withheld = tuple(_await_exit(card) if card.device in own else card for card in watch.withheld)
+    if is_released:
+        released = (use for use in own.values() if use.holder)
+        uses += [replace(use, counted=(), ended_ms=state.now_ms) for use in released]
+    watch = replace(watch, withheld=withheld, uses=_limit_ended(uses))
+    return watch, [] if is_released else list(own.values())
+
+
+def resume_use(watch: CardsWatched, lost: LostGrant, allocation_id: int) -> CardsWatched:
+    """Let a new grant of a lost grant's GPU keep its earlier reading. The caller updates `withheld`."""
+    use = replace(lost.use, allocation_id=allocation_id)
+    return replace(watch, uses=(*watch.uses, use))
+
+
+def _await_exit(card: WithheldCard) -> WithheldCard:
+    """Expect one more process to leave, because another grant on the card has ended."""
+    lost = (
+        replace(each, exits_due=each.exits_due + 1) if each.exits_due else each
+        for each in work.counted(card.lost, 2)
+    )
+    return replace(card, lost=tuple(lost))
+
+
+def _limit_ended(uses: list[CardUse]) -> tuple[CardUse, ...]:
+    counts = Counter[int]()
+    kept = []
+    for use in reversed(uses):
+        counts[use.device] += bool(use.ended_ms)
+        if not use.ended_ms or counts[use.device] <= _ENDED_USES_MAX:
+            kept.append(use)
+    return tuple(reversed(kept))
+
+
+def _begin(watch: CardsWatched, uses: list[CardUse], new: CardUse) -> None:
+    """Append a use. It replaces the ended ones of its card, and continues its own holder's."""
+    ended = [use for use in uses if use.device == new.device and use.ended_ms]
+    previous = next((use for use in reversed(ended) if use.holder == new.holder), None)
+    replaced = [use for use in ended if use is previous or use.ended_ms <= new.started_ms]
+    reading = next((each for each in watch.readings if each.device == new.device), None)
+    if previous and not previous.is_closed:
+        # Without a reading between the two grants, they count as one.
+        new = replace(previous, allocation_id=new.allocation_id, ended_ms=0)
+    elif reading and reading.read_ms <= new.started_ms:
+        earlier, own = (previous.earlier, previous.own) if previous else ((), ())
+        new = replace(new, earlier=rebase(earlier, reading.processes, own), own=own)
+    uses[:] = [*(use for use in uses if use not in replaced), new]
