@@ -99,11 +99,12 @@ def test_reporter_frees_a_card_although_the_node_shows_an_agents_load(manager, c
     manager.terminate(manager.acquire(gpu=1, agent_id="a").id, reason="test")
     assert read_node(manager).devices[0].withheld == 1_000
     reporter = new_reporter()
-    assert not sends_report(manager, reporter)
+    assert sends_report(manager, reporter).only_fills
     cards[0].used_mib, cards[0].pids = 0, ()
     manager.run(asyncio.sleep(0.05))
     assert sends_report(manager, reporter)
     until_device(manager, lambda device: not device.withheld)
+    assert read_node(manager).measured["cpu"] == 900
 
 
 def test_agent_reports_early_when_a_process_leaves(manager, cards, monkeypatch):

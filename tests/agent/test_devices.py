@@ -84,7 +84,7 @@ def test_reserved_memory_is_no_use_unless_the_driver_cannot_tell(cards):
     assert discover().attributes["gpu.memory_gb"] == "80"
 
 
-def test_card_in_use_names_its_processes_without_their_arguments(cards):
+def test_card_names_its_processes_without_their_arguments(cards):
     cards[0].used_mib = cards[2].used_mib = 20_300
     cards[0].pids, cards[0].graphics_pids, cards[1].pids = (7, 8, 9), (6, 8), (5,)
     cards[0].process_details = (
@@ -99,7 +99,7 @@ def test_card_in_use_names_its_processes_without_their_arguments(cards):
         GpuProcess(9, "", 100),
         GpuProcess(7, "", 0),
     )
-    assert free.processes == unexplained.processes == ()
+    assert (free.processes, unexplained.processes) == ((GpuProcess(5, "", 0),), ())
 
 
 def test_load_from_opening_a_card_is_no_use_but_an_unseen_process_is(cards, monkeypatch):

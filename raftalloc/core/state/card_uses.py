@@ -5,16 +5,15 @@ stored reading is then still the last one that was logged before it.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftalloc.core import work
+from raftalloc.core.model.events import Granted
 from raftalloc.core.model.fleet.card_memory import rebase
-from raftalloc.core.model.fleet.cards import CardsWatched, CardUse, LostGrant, WithheldCard
-
-if TYPE_CHECKING:
-    from raftalloc.core.state.root import State
+from raftalloc.core.model.fleet.cards import CardsWatched, CardUse, WithheldCard
+from raftalloc.core.state.root import State
 
 LIVE_USES_MAX: Final = 16
 """For any further share of one card, the card counts as having been empty."""
@@ -73,10 +72,18 @@ def end_uses(
     return watch, [] if is_released else list(own.values())
 
 
-def resume_use(watch: CardsWatched, lost: LostGrant, allocation_id: int) -> CardsWatched:
-    """Let a new grant of a lost grant's GPU keep its earlier reading. The caller updates `withheld`."""
-    use = replace(lost.use, allocation_id=allocation_id)
-    return replace(watch, uses=(*watch.uses, use))
+def resume_uses(watch: CardsWatched, grant: Granted, lost_ids: Collection[int]) -> CardsWatched:
+    """Let a grant keep the earlier readings of the lost grants whose GPUs it regains.
+
+    Call this before they are removed from `watch.withheld`.
+    """
+    devices = {int(device) for device, _ in grant.devices}
+    uses = list(watch.uses)
+    for card in watch.withheld:
+        lost = next((each for each in card.lost if each.allocation_id in lost_ids), None)
+        if lost and card.device in devices:
+            uses.append(replace(lost.use, allocation_id=grant.allocation_id, holder=grant.agent_id))
+    return replace(watch, uses=tuple(uses))
 
 
 def _await_exit(card: WithheldCard) -> WithheldCard:

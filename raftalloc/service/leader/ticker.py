@@ -5,9 +5,9 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
+from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
 from raftalloc.core.model.events import NodeRemoved
-from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.quotas.calendars import OFFSET_WARNING_MS
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries

@@ -139,6 +139,7 @@ PRICE_HISTORY = (
     "USD",
 )
 EARLIER_ZONES = (costs.EarlierZone("Asia/Tokyo", 9_000),)
+CARD_USE = CardUse(1, 7, "a_1", 5_000, (CardProcess(8, 100),), (9,), (7,), 6_000, is_closed=True)
 
 COMMANDS: tuple[Command, ...] = (
     commands.Allocate(
@@ -266,6 +267,7 @@ COMMANDS: tuple[Command, ...] = (
     commands.Terminate(7, "idle", grace_ms=300_000, is_idle=True),
     commands.Allocate("a", "a", "", 2, (("cpu", 1000),), terms=PlacementSpec(non_migratable=True)),
     costs.SetPrices(*PRICE_HISTORY, earlier_zones=EARLIER_ZONES),
+    ReportCards("n1", (CardFill(1, processes=(CardProcess(7, 830, True, "python"),), is_working=True),), 9_000, 60_000),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -482,6 +484,10 @@ EVENTS: tuple[Event, ...] = (
     events.Migrating(7, 9, 0, "agent_7", "audit", "n1", for_drain=True, undo_ms=1_800_000_300_000),
     events.Terminated(7, "", "idle", "a_1", "w", "n1", 1_800_000_300_000),
     costs.PricesSet(*PRICE_HISTORY, "", EARLIER_ZONES, has_layers=True, rules13_until_ms=5_000),
+    CardsWatched(
+        "n1", 3, 9_000, (WithheldCard(1, 500, 8_000, 9_000, lost=(LostGrant(6, 11, 500, use=CARD_USE, exits_due=2),)),),
+        (CardReading(1, 8_500, (CardProcess(7, 830),)),), (CARD_USE,),
+    ),
 )  # fmt: skip
 
 
