@@ -183,6 +183,8 @@ class AllocateRequest(_message.Message):
     RENEWS_WAIT_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
     LOCAL_FIELD_NUMBER: _builtins.int
+    LOST_GRANTS_FIELD_NUMBER: _builtins.int
+    SAME_PROCESS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
     agent_id: _builtins.str
     """Required. The agent that will hold the allocation."""
@@ -229,6 +231,10 @@ class AllocateRequest(_message.Message):
     reason LEASE_EXPIRED. Requires `lease_ttl_ms`. While the request waits, call RenewWait within each
     `lease_ttl_ms`.
     """
+    same_process: _builtins.bool
+    """With ON_PREEMPT_REQUEUE, whether the victim's process takes the new grant too, so that the new
+    request may have the GPUs that are withheld for the victim.
+    """
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Required. The amounts per member, by kind, in canonical units: 1 to 8 kinds, each greater than
@@ -255,6 +261,13 @@ class AllocateRequest(_message.Message):
     @_builtins.property
     def local(self) -> Global___LocalHost:
         """The caller's machine, for work that runs there. If unset, any node may be chosen."""
+
+    @_builtins.property
+    def lost_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostGrant]:
+        """Up to 64 grants with GPUs that the calling process has lost. The request may have the GPUs that are
+        withheld for them, and prefers those. Leave it empty if another process will do the work. Grants
+        that the principal did not hold are ignored, and a retry may name other grants.
+        """
 
     @_builtins.property
     def columns(self) -> Global___ApplyRequest:
@@ -285,15 +298,46 @@ class AllocateRequest(_message.Message):
         renews_wait: _builtins.bool = ...,
         terms: _types_pb2.Terms | None = ...,
         local: Global___LocalHost | None = ...,
+        lost_grants: _abc.Iterable[Global___LostGrant] | None = ...,
+        same_process: _builtins.bool = ...,
         columns: Global___ApplyRequest | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "idempotency", b"idempotency", "local", b"local", "terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "columns", b"columns", "constraints", b"constraints", "count", b"count", "duration_ms", b"duration_ms", "gang", b"gang", "gpu_memory_mib", b"gpu_memory_mib", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "lease_ttl_ms", b"lease_ttl_ms", "local", b"local", "non_preemptible", b"non_preemptible", "on_preempt", b"on_preempt", "policy", b"policy", "priority", b"priority", "renews_wait", b"renews_wait", "reservation", b"reservation", "reservation_id", b"reservation_id", "resources", b"resources", "terms", b"terms", "wait_ms", b"wait_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "columns", b"columns", "constraints", b"constraints", "count", b"count", "duration_ms", b"duration_ms", "gang", b"gang", "gpu_memory_mib", b"gpu_memory_mib", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "lease_ttl_ms", b"lease_ttl_ms", "local", b"local", "lost_grants", b"lost_grants", "non_preemptible", b"non_preemptible", "on_preempt", b"on_preempt", "policy", b"policy", "priority", b"priority", "renews_wait", b"renews_wait", "reservation", b"reservation", "reservation_id", b"reservation_id", "resources", b"resources", "same_process", b"same_process", "terms", b"terms", "wait_ms", b"wait_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AllocateRequest: _TypeAlias = AllocateRequest  # noqa: Y015
+
+@_typing.final
+class LostGrant(_message.Message):
+    """Identifies a grant by the fields of its `Allocation`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    FENCING_TOKEN_FIELD_NUMBER: _builtins.int
+    GRANTED_MS_FIELD_NUMBER: _builtins.int
+    allocation_id: _builtins.int
+    """Required."""
+    fencing_token: _builtins.int
+    """Required."""
+    granted_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        allocation_id: _builtins.int = ...,
+        fencing_token: _builtins.int = ...,
+        granted_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "fencing_token", b"fencing_token", "granted_ms", b"granted_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostGrant: _TypeAlias = LostGrant  # noqa: Y015
 
 @_typing.final
 class LocalHost(_message.Message):

@@ -757,6 +757,7 @@ class Holders(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     AGENTS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    KEPT_CARDS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     stale: _builtins.bool
     """Whether a busy server skipped the search. It then repeats the agents of an earlier result whose
@@ -766,16 +767,23 @@ class Holders(_message.Message):
     def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:
         """The three largest holders in descending order. The requesting agent may follow, if it holds less."""
 
+    @_builtins.property
+    def kept_cards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Sentences on up to three of the GPUs that the process of a lost grant keeps, and then on the number
+        of the others. A caller with a scoped role is not told the process.
+        """
+
     def __init__(
         self,
         *,
         kind: _builtins.str = ...,
         agents: _abc.Iterable[Global___Holder] | None = ...,
         stale: _builtins.bool = ...,
+        kept_cards: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "kind", b"kind", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "kept_cards", b"kept_cards", "kind", b"kind", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,6 +51,11 @@ def holders_after_wait(why: types_pb2.Rejection, ended: types_pb2.Allocation) ->
 
 
 def describe_holders(holders: types_pb2.Holders, *, own: str = "in this process") -> str:
+    """Return `describe_agents`, followed by the GPUs that the processes of lost grants keep."""
+    return "; ".join(filter(None, (describe_agents(holders, own=own), *holders.kept_cards)))
+
+
+def describe_agents(holders: types_pb2.Holders, *, own: str = "in this process") -> str:
     """Name the holders, and mark those of this process with `own`. Return "" for none."""
     names = [_describe_holder(each, holders.kind, own) for each in holders.agents]
     recent = "recent " if holders.stale else ""

@@ -21,7 +21,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.handles import states
+from raftalloc.client.handles import lost_grants, states
 from raftalloc.client.handles.cleanup import build_release_request, build_renew_request
 from raftalloc.client.handles.end_reasons import describe_end
 from raftalloc.client.handles.keepalive import is_transient
@@ -109,6 +109,8 @@ class AllocationTracker:
         """The originals of finished moves, until their release has an answer."""
         self.renews_from = -math.inf
         """No renewal is sent before this loop time, even for a replacement."""
+        self.is_holder = True
+        """False for a handle that only lists an allocation, which may be another process's."""
         self.known_end = KnownEnd(self._ask_about_end, on_update)
 
     @property
@@ -298,8 +300,20 @@ class AllocationTracker:
     def _apply(self, event: states.Event) -> None:
         old = self.message
         self._state, actions = states.transition(self._state, event)
+        if old.devices and self.is_holder:
+            self._record_loss(event, old)
         for action in actions:
             self._act(action, event, old)
+
+    def _record_loss(self, event: states.Event, old: types_pb2.Allocation) -> None:
+        """Remember a grant whose cards may be withheld, before the program can ask for them again."""
+        match event:
+            case states.Ended() | states.Doubted() | states.ReleaseDeferred():
+                lost_grants.record_lost(old)
+            case states.ReleaseEnded(error) if error:
+                lost_grants.record_lost(old)
+            case states.Renewed(message) if self.is_held:
+                lost_grants.forget(message)
 
     def _act(self, action: Action, event: states.Event, old: types_pb2.Allocation) -> None:
         """Take one action. `old` was the current allocation before the event."""

@@ -117,6 +117,8 @@ def _redact_work_event(view: TenantView, event: Event) -> Event:
             preemptor = event.preemptor if view.sees_id(event.preemptor) else 0
             quota = event.quota if view.knows_quota(event.quota) else ""
             return replace(event, preemptor=preemptor, quota=quota)
+        case events.Granted() if event.wish.process:
+            return replace(event, wish=replace(event.wish, process=""))
         case events.Queued():
             return replace(event, behind=0, blocker=hide_foreign_pool(event.blocker))
         case events.ReservationMade() | events.ReservationDefined() if event.shared_with:

@@ -52,6 +52,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     quota_blocker,
 )
+from raftalloc.core.scheduler.former_holders import with_former_grants
 from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.model_choices import split_by_model
 from raftalloc.core.scheduler.reservations.draws import named_draws, sharing, sized_draws
@@ -79,6 +80,8 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
         state, all_demands(command.demand, terms)
     ):
         terms = replace(terms, constrains_providers=True)
+    if command.same_process and state.rules.former_holders:
+        terms = replace(terms, same_process=True)
     queued = Queued(
         request_id=state.next_id,
         count=command.count,
@@ -102,7 +105,11 @@ def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
         tenant=tenant_of(state, origin.principal, command.agent_type),
         renews_wait=command.renews_wait,
     )
-    return _with_first_share(state, queued) if terms.gpu_memory_mib else queued
+    if terms.gpu_memory_mib:
+        queued = _with_first_share(state, queued)
+    if command.lost_grants and state.rules.former_holders:
+        queued = with_former_grants(state, queued, command.lost_grants)
+    return queued
 
 
 def _with_first_share(state: State, queued: Queued) -> Queued:

@@ -32,6 +32,7 @@ from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.adjustments import Reason
 from raftalloc.core.model.quotas.quota_spec import EarlierSpending, QuotaNode, QuotaSpec
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.model.scheduling.placement_spec import GangRole, PlacementSpec, TypicalDemand
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, SavedRequest
 from raftalloc.core.model.throttling.throttle import Caller, Feedback, LimitSpec
@@ -326,6 +327,7 @@ FIELD_TYPES: dict[Any, FieldType] = {
     tuple[CardReading, ...]: _nested_type(tuple[CardReading, ...]),
     tuple[CardUse, ...]: _nested_type(tuple[CardUse, ...]),
     tuple[WithheldCard, ...]: _nested_type(tuple[WithheldCard, ...]),
+    tuple[NamedGrant, ...]: _nested_type(tuple[NamedGrant, ...]),
     tuple[int, ...]: _nested_type(tuple[int, ...]),
 }
 """Supported field types, keyed by dataclass annotation."""

@@ -64,7 +64,9 @@ def _build_lost(state: State, watch: CardsWatched, event: Ended, use: CardUse) -
     row = state.allocations.row(event.allocation_id)
     token, units = state.allocations.get(row, "token"), state.allocations.get(row, "device_amount")
     others = sum(len(card.lost) for card in watch.withheld if card.device == use.device)
-    return LostGrant(event.allocation_id, token, units, use, 1 + others)
+    principal = state.strings.text(state.allocations.get(row, "principal"))
+    granted_ms = state.allocations.get(row, "granted_ms")
+    return LostGrant(event.allocation_id, token, units, use, 1 + others, principal, granted_ms)
 
 
 def _is_released(state: State, row: int, event: Ended) -> bool:

@@ -22,6 +22,7 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quotas.billing_calendar import SetCalendar
 from raftalloc.core.model.quotas.quota_spec import EarlierSpending, QuotaNode
 from raftalloc.core.model.scheduling import reservation_templates
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.scheduling.placement_spec import Constraint as Constraint
 from raftalloc.core.model.throttling import throttle
@@ -152,6 +153,8 @@ class Allocate:
         requeue: Queue a member again if it is preempted.
         reservation: The name of a reservation to draw from, instead of its ID.
         renews_wait: Apply the lease in the queue too, where `RenewWait` renews it.
+        lost_grants: Grants that the requesting process has lost, and whose withheld GPUs it may have.
+        same_process: Whether the process of a requeued victim takes the new grant too.
     """
 
     agent_id: str
@@ -173,6 +176,8 @@ class Allocate:
     requeue: bool = False
     renews_wait: bool = False
     reservation: str = ""
+    lost_grants: tuple[NamedGrant, ...] = ()
+    same_process: bool = False
 
 
 @fast_init

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, PricesSet, SetPrices
 from raftalloc.core.model.accounting.price_history import effective_times
 from raftalloc.core.model.fleet.cards import ReportCards
+from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 RULES_REMEDY: Final = "upgrade and start every replica, without RAFTALLOC_UPGRADE_RULES=hold"
 ADDED_COMMANDS: Final[tuple[type[Command], ...]] = ()
 ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
+    Allocate: ("lost_grants", "same_process", "terms.former_grants", "terms.same_process"),
     SetPrices: (
         "prices.is_ended",
         "token_prices.is_ended",

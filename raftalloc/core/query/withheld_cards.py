@@ -2,19 +2,25 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
+
+import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.fleet.cards import WithheldCard
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import FREE, WITHHELD, Blocker, Change
 from raftalloc.core.model.resources.card_identity import identify_cards
+from raftalloc.core.model.scheduling.saved_request import decode_saved_request
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import split_gpu
+from raftalloc.core.placement.own_cards import own_units
 from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.preemption.kept_cards import keeping_rows
 from raftalloc.core.scheduler.feasibility import request_options
 from raftalloc.core.state.root import State
 
@@ -40,33 +46,61 @@ def sees_processes(view: TenantView | None) -> bool:
 
 
 def withheld_blockers(state: State, queued: Queued, view: TenantView | None) -> tuple[Blocker, ...]:
-    """Name the withheld cards that a request could use, and count those beyond `CARDS_NAMED_MAX`."""
-    withheld = list(list_withheld(state))
-    if not withheld:
-        return ()
+    """Name the cards that a request could use if the process of a lost grant did not keep them."""
     fleet = state.fleet
-    masks = [
-        eligible_nodes(state, role)[:, None] & fleet.model_mask(*role.cards)
-        for _, _, demand in request_options(state, queued)
-        if isinstance(demand, Demand)
-        for role, _ in demand.by_role(1)
-        if role.gpu
-    ]
-    usable = (
-        (fleet.ids[row], index, card)
-        for row, index, card in withheld
-        if any(mask[row, card.device] for mask in masks)
-        and (view is None or view.sees_node(fleet.ids[row]))
+    if not fleet.card_watches:
+        return ()
+    usable = np.zeros(fleet.device_free.shape, np.bool_)
+    for _, _, demand in request_options(state, queued):
+        for role, _ in demand.by_role(1) if isinstance(demand, Demand) else ():
+            if role.gpu:
+                usable |= eligible_nodes(state, role)[:, None] & fleet.model_mask(*role.cards)
+    for cell in own_units(state, queued.terms):
+        usable[cell] = False
+    return name_kept_cards(state, usable, view, CARDS_NAMED_MAX) if usable.any() else ()
+
+
+def name_kept_cards(
+    state: State, among: Mask, view: TenantView | None, named_max: int
+) -> tuple[Blocker, ...]:
+    """Describe the withheld and regained cards in a `(rows, devices)` mask. Count those beyond `named_max`."""
+    ids = state.fleet.ids
+    found = (
+        Blocker(CARD_WITHHELD, ids[row], GPU, units, 0, message=message)
+        for row, device, units, message in chain(_withheld(state, view), _regained(state, view))
+        if among[row, device] and (view is None or view.sees_node(ids[row]))
     )
-    blockers = []
-    for node_id, index, card in islice(usable, CARDS_NAMED_MAX):
-        process = card.process if card.process and sees_processes(view) else "its former holder"
-        message = f"GPU {index} of node {node_id} is withheld until {process} has left it"
-        blockers.append(Blocker(CARD_WITHHELD, node_id, GPU, card.units, 0, message=message))
-    if more := sum(1 for _ in usable):
+    blockers = list(islice(found, named_max))
+    if more := sum(1 for _ in found):
         message = f"{more} more of the suitable GPUs are withheld"
         blockers.append(Blocker(CARD_WITHHELD, "", "", more, 0, message=message))
     return tuple(blockers)
+
+
+def _withheld(state: State, view: TenantView | None) -> Iterator[tuple[int, int, int, str]]:
+    """Yield the fleet row, the device, the units and a description of each withheld card."""
+    for row, index, card in list_withheld(state):
+        process = card.process if card.process and sees_processes(view) else "its former holder"
+        name = f"GPU {index} of node {state.fleet.ids[row]}"
+        yield row, card.device, card.units, f"{name} is withheld until {process} has left it"
+
+
+def _regained(state: State, view: TenantView | None) -> Iterator[tuple[int, int, int, str]]:
+    """Yield the same for the cards that returned to a process which had not left them."""
+    get = state.allocations.get
+    rows = work.counted(keeping_rows(state).tolist(), 20)
+    for row in sorted(rows, key=lambda each: get(each, "id")):
+        node = state.fleet.registered[get(row, "node")]
+        assert node is not None, "an allocation's node is not registered"
+        holder = "its former holder"
+        if sees_processes(view):
+            process = decode_saved_request(state.strings.text(get(row, "wish"))).process
+            holder = f"{process or 'the process'} of agent {state.strings.text(get(row, 'agent'))}"
+        devices = state.allocations.devices(row)
+        for device, card in zip(devices, identify_cards(node, devices), strict=True):
+            name = f"GPU {card.number} of node {node.node_id}"
+            message = f"{name} went back to {holder}, which had not left it"
+            yield get(row, "node"), device, get(row, "device_amount"), message
 
 
 def split_release(state: State, demand: Demand, change: Change) -> list[Change]:

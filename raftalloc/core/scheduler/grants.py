@@ -18,6 +18,7 @@ from raftalloc.core.model.scheduling.saved_request import NO_REQUEUE, build_save
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.scheduler.feasibility import end_time_ms
+from raftalloc.core.scheduler.former_holders import with_regained
 from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.scheduler.roles import role_request
 from raftalloc.core.scheduler.size_options import as_placed
@@ -100,6 +101,8 @@ def build_grant(
         saved = replace(saved, end_ms=end_time_ms(state, queued))
     if isinstance(queued, Fallback):
         saved = replace(saved, end_ms=queued.own_end_ms, window_id=queued.window_id)
+    if queued.terms.former_grants:
+        saved = with_regained(state, saved, queued.terms, placement)
     suppliers = [placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand]
     if placement.node >= 0:
         node_id = state.fleet.ids[placement.node]

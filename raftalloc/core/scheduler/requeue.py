@@ -18,12 +18,15 @@ For example, a gang of 3 is preempted as a whole. Its first two members end with
 the third requeues all 3. If only one member is preempted, it returns alone.
 """
 
+from dataclasses import replace
+
 import numpy as np
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FINAL_PREEMPTORS, FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
+from raftalloc.core.scheduler.former_holders import requeued_terms
 from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
@@ -40,7 +43,7 @@ def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueS
         constraints=queued.constraints,
         policy=queued.policy,
         duration_ms=queued.duration_ms,
-        terms=queued.terms,
+        terms=replace(queued.terms, former_grants=()),
     )
 
 
@@ -105,6 +108,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     count = _members_to_requeue(state, row)
     if not count:
         return None
+    terms = requeued_terms(state, row, spec.terms, count) if spec.terms.same_process else spec.terms
     return Queued(
         request_id=state.next_id,
         count=count,
@@ -125,7 +129,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         reservation_id=0,
         deadline_ms=state.now_ms + spec.wait_ms,
         protected=bool(allocations.get(row, "protected")),
-        terms=spec.terms,
+        terms=terms,
         requeue=True,
         again_of=allocations.get(row, "id"),  # The victim that this request continues.
         behind=max(0, allocations.get(row, "preemptor")),  # A negative preemptor is no request.

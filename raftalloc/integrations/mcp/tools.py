@@ -20,7 +20,8 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.environment import job_variables
-from raftalloc.client.handles.holders import describe_holders
+from raftalloc.client.handles.holders import describe_agents
+from raftalloc.client.handles.lost_grants import for_other_processes
 from raftalloc.client.handles.own_quota import find_own_quota
 from raftalloc.client.handles.pinning import unknown_host
 from raftalloc.client.handles.variables import supplier_variables
@@ -259,15 +260,16 @@ class Tools:
             client = ticket.client
             deadline = WaitDeadline(client, _UNLIMITED_MS)
             agent_type = await deadline.read(lambda: find_own_quota(client, AGENT_TYPE))
-        allocation: Allocation = await ticket.manager.acquire(
-            agent_id=self._agent_id,
-            agent_type=agent_type,
-            local=True,
-            wait=True,
-            lease_ttl=self._lease_s,
-            terms=Terms(labels={_TICKET_LABEL: ticket.label, PROJECT_LABEL: self._project}),
-            **ticket.options,
-        )
+        with for_other_processes():
+            allocation: Allocation = await ticket.manager.acquire(
+                agent_id=self._agent_id,
+                agent_type=agent_type,
+                local=True,
+                wait=True,
+                lease_ttl=self._lease_s,
+                terms=Terms(labels={_TICKET_LABEL: ticket.label, PROJECT_LABEL: self._project}),
+                **ticket.options,
+            )
         ticket.record_id(allocation.request_id)
         return allocation
 
@@ -325,7 +327,8 @@ class Tools:
             reasons = [each.message for each in explanation.blockers[:3]]
             if explanation.possible_deadlock:
                 reasons.append(explanation.possible_deadlock)
-            reasons.append(describe_holders(explanation.holders, own="of yours"))
+            reasons.append(describe_agents(explanation.holders, own="of yours"))
+            reasons += [each for each in explanation.holders.kept_cards if each not in reasons]
             result["why"] = "; ".join(filter(None, reasons)) or "earlier requests go first"
         return result
 

@@ -17,6 +17,7 @@ from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
+from raftalloc.client.handles.lost_grants import name_lost_grants
 from raftalloc.client.handles.nesting import (
     enclosing_tokens,
     members_needed,
@@ -444,6 +445,8 @@ async def _explain(
     session: Session, question: allocator_pb2.ExplainRequest
 ) -> allocator_pb2.ExplainResponse:
     question.without_estimate = True
+    if question.HasField("request"):
+        name_lost_grants(question.request)
     return await session.client.allocator.explain(question)
 
 

@@ -15,7 +15,7 @@ A batch that repeats an earlier one's requests costs one lookup in `_lists`. Oth
 built from `_commands`, and only the requests that are missing there are parsed.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
@@ -163,6 +163,9 @@ class RequestCache:
         command = requests.parse_allocate(request, self._default_policy)
         if self._state is None:
             return command
+        if (command.lost_grants or command.same_process) and not self._state.rules.former_holders:
+            # The client adds these by itself, so they must not get a request refused.
+            command = replace(command, lost_grants=(), same_process=False)
         command = local_requests.place(self._state, request, command)
         return match_agent_type(self._state, command, request.agent_type, self._within)
 

@@ -9,12 +9,16 @@ from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import numpy as np
+
+from raftalloc.api.kept_cards import advise_on_kept_cards
 from raftalloc.api.labels import PROJECT_LABEL
 from raftalloc.api.v1 import types_pb2
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED, RESERVATION_EXHAUSTED
 from raftalloc.core.model.resources.gpu_models import requested_kind
 from raftalloc.core.query.explanation.explain import NO_DEVICE, NO_PROVIDER
@@ -28,6 +32,7 @@ from raftalloc.core.query.holders import (
     largest_holders,
     scan_cost,
 )
+from raftalloc.core.query.withheld_cards import name_kept_cards
 from raftalloc.core.quota.checks import AGENT, AGENT_ALLOCATIONS, COUNT_RULES
 from raftalloc.core.state.allocations.indexes import decode_labels
 
@@ -71,7 +76,12 @@ class _Result(NamedTuple):
         if self.extra_agent in ("", requester):
             return self.holders
         agents = [each for each in self.holders.agents if each.agent_id != self.extra_agent]
-        return types_pb2.Holders(kind=self.holders.kind, agents=agents, stale=self.holders.stale)
+        return types_pb2.Holders(
+            kind=self.holders.kind,
+            agents=agents,
+            stale=self.holders.stale,
+            kept_cards=self.holders.kept_cards,
+        )
 
 
 class HolderFinder:
@@ -96,6 +106,8 @@ class HolderFinder:
         assert isinstance(command, Allocate)
         if shortage := find_shortage(state, command, envelope.origin, outcome.rejection):
             reason.holders.CopyFrom(self.find(state, shortage, command.agent_id, call))
+            if reply.HasField("rejected"):  # A queued request may soon wait for something else.
+                reason.remedy = advise_on_kept_cards(reason.field, reason.remedy, reason.holders)
 
     def add_to_batch(
         self,
@@ -204,7 +216,7 @@ def _reason(reply: AllocateResponse) -> types_pb2.Rejection | None:
 def scan_holders(
     state: State, shortage: Shortage, requester: str, view: TenantView | None
 ) -> types_pb2.Holders:
-    message = types_pb2.Holders(kind=shortage.kind)
+    message = types_pb2.Holders(kind=shortage.kind, kept_cards=_kept_cards(state, shortage, view))
     get = state.allocations.get
     for holder in largest_holders(state, shortage, requester, view):
         labels_id = get(holder.oldest_row, "labels")
@@ -219,6 +231,17 @@ def scan_holders(
             project=dict(labels).get(PROJECT_LABEL, ""),
         )
     return message
+
+
+def _kept_cards(state: State, shortage: Shortage, view: TenantView | None) -> list[str]:
+    fleet = state.fleet
+    if shortage.kind != GPU or shortage.quota or not fleet.card_watches:
+        return []
+    is_counted = fleet.is_ready
+    if shortage.suppliers:
+        is_counted = is_counted & np.isin(np.arange(len(is_counted)), shortage.supplier_rows)
+    among = is_counted[:, None] & fleet.model_mask(*shortage.cards)
+    return [each.message for each in name_kept_cards(state, among, view, HOLDERS_MAX)]
 
 
 def _still_held(

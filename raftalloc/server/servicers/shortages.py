@@ -131,7 +131,8 @@ def _to_proto(
         line.holders.CopyFrom(scan_holders(state, shortage, requester, view))
         largest = largest_agent_types(state, shortage, view)
         line.most_held_by = next(iter(largest.names), "")
-        held_by = _describe_holders(shortage, largest)
+        kept = () if agent else line.holders.kept_cards  # An explanation has them as blockers.
+        held_by = "; ".join((_describe_holders(shortage, largest), *kept))
     line.message = f"{line.subject}: {amounts}{_describe_waits(line, view)}{held_by}"
     return line
 

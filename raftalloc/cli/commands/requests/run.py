@@ -39,6 +39,7 @@ from raftalloc.client.handles.environment import (
     build_environment,
     inherited,
 )
+from raftalloc.client.handles.lost_grants import for_other_processes
 from raftalloc.client.handles.nesting import ENCLOSING_ID, enclosing_tokens
 from raftalloc.client.handles.pinning import (
     check_host_size,
@@ -338,7 +339,8 @@ class _Runner:
             await deadline.read(
                 lambda: use_own_agent(self._connection, session.client, self._request)
             )
-            allocation = await _acquire_unless_deadlocked(session, self._request, deadline)
+            with for_other_processes():
+                allocation = await _acquire_unless_deadlocked(session, self._request, deadline)
         except Rejected as error:
             check_host_size(self._request, error)
             raise

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftalloc.api.kept_cards import advise_on_kept_cards
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.requests.payer import check_payer
@@ -15,13 +16,14 @@ from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.client.handles.holders import describe_reason
+from raftalloc.client.handles.holders import describe_reason, holders_after_wait
 from raftalloc.client.handles.pending import queued_part
 from raftalloc.client.handles.replacements import follow_migrations
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.client.handles.waiting.joining import Submitter
 from raftalloc.client.rpc.receipts import Receipt
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.core.model.quantities import GPU
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.values.times import is_endless_wait, to_epoch_ms
 
 if TYPE_CHECKING:
@@ -179,18 +181,32 @@ async def _follow_request(
             if waiting <= 0:
                 break
     if not granted:
-        raise _withdrawal_error(queued, withdrawn)
+        raise _withdrawal_error(queued, withdrawn, await _last_gpu_holders(client, queued))
     return await _fetch_grants(client, granted, result)
 
 
-def _withdrawal_error(queued: allocator_pb2.Queued, reason: str) -> Rejected:
+async def _last_gpu_holders(client: Client, queued: allocator_pb2.Queued) -> types_pb2.Holders:
+    """Return the holders at the end of a wait for GPUs, during which a card may have been withheld."""
+    if queued.why.holders.kind == GPU:
+        with contextlib.suppress(RaftallocError):
+            ended = await client.allocator.get(allocator_pb2.GetRequest(id=queued.request_id))
+            return holders_after_wait(queued.why, ended.allocation)
+    return types_pb2.Holders()
+
+
+def _withdrawal_error(
+    queued: allocator_pb2.Queued, reason: str, holders: types_pb2.Holders
+) -> Rejected:
     if reason == "CANCELLED":
         return Rejected(reason, f"request {queued.request_id} was cancelled while it waited")
     blocker = f"; blocked by: {queued.why.message}" if queued.why.message else ""
     return Rejected(
         reason,
-        f"request {queued.request_id} was withdrawn ({reason}){blocker}",
-        remedy=queued.why.remedy or "use a longer --wait",
+        "; ".join(
+            (f"request {queued.request_id} was withdrawn ({reason}){blocker}", *holders.kept_cards)
+        ),
+        remedy=advise_on_kept_cards(queued.why.field, queued.why.remedy, holders)
+        or "use a longer --wait",
         numbers=queued.why.numbers,
     )
 

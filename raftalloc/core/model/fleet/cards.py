@@ -116,6 +116,7 @@ class LostGrant:
     Attributes:
         use: What was on the GPU before it.
         exits_due: For a share, how many counted processes must leave before its own can be among them.
+        principal: Its holder's principal, which alone may have the units again.
     """
 
     allocation_id: int
@@ -123,6 +124,8 @@ class LostGrant:
     units: int
     use: CardUse = CardUse()
     exits_due: int = 1
+    principal: str = ""
+    granted_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.scheduling.former_grants import FormerGrant
 
 Label = tuple[str, str]
 
@@ -148,6 +149,8 @@ class PlacementSpec:
         card_range: The least and most MiB of an acceptable card, or empty for any card. The state machine
             sets it when it converts `gpu_memory_mib` to a share.
         non_migratable: Never grant the allocation a replacement.
+        former_grants: The lost grants whose withheld GPUs the request may have. The state machine sets it.
+        same_process: Whether a requeued request is for the victim's process. The state machine sets it.
     """
 
     pool: str = ""
@@ -173,6 +176,8 @@ class PlacementSpec:
     gpu_memory_mib: int = 0
     card_range: tuple[int, ...] = ()
     non_migratable: bool = False
+    former_grants: tuple[FormerGrant, ...] = ()
+    same_process: bool = False
 
     def without_size(self) -> PlacementSpec:
         """Return the spec for an alternative or a further role, to which GPU memory does not apply."""
@@ -201,7 +206,9 @@ class PlacementSpec:
     @property
     def is_simple(self) -> bool:
         """Whether only capacity or quota for a single demand can block the request."""
-        return not (self.spread or self.affinity or self.has_options or self.roles)
+        return not (
+            self.spread or self.affinity or self.has_options or self.roles or self.former_grants
+        )
 
 
 NO_PLACEMENT_SPEC: Final = PlacementSpec()

@@ -20,6 +20,10 @@ class SavedRequest:
     chosen. From rules version 2, a gang member also records its gang's request ID and size. From
     version 5, a draw records the end that its duration gives, which a change of its window cannot pass.
     A named draw that runs on other nodes records that too, and the group ID of the window that it follows.
+
+    From version 14, `regained` has the lost grants whose withheld units this one takes. `keeps_cards` says
+    that its process did not leave them in time, so that a preemption would not free them either.
+    `process` is that process, if a report has named it.
     """
 
     gpu_models: tuple[str, ...] = ()
@@ -30,6 +34,9 @@ class SavedRequest:
     gang_size: int = 0
     end_ms: int = 0
     window_id: int = 0
+    regained: tuple[int, ...] = ()
+    keeps_cards: bool = False
+    process: str = ""
 
     @property
     def gang_min(self) -> int:
@@ -64,7 +71,9 @@ def build_saved_request(
 ) -> SavedRequest:
     """Build the record to save with a grant, reusing `NO_SAVED_REQUEST` for the defaults."""
     if terms is not NO_PLACEMENT_SPEC and terms != NO_PLACEMENT_SPEC:
-        terms = replace(terms, labels=(), alternatives=(), unplaced=False)
+        terms = replace(
+            terms, labels=(), alternatives=(), unplaced=False, former_grants=(), same_process=False
+        )
     elif not gpu_models and not constraints and policy == BEST_FIT:
         return NO_SAVED_REQUEST
     return SavedRequest(gpu_models, constraints, policy, terms)

@@ -16,6 +16,7 @@ from raftalloc.core.model.rejections import NO_CAPACITY
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, node_filters
 from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.own_cards import own_units, with_own_units
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.query.conditions import describe_usable_nodes
@@ -54,7 +55,7 @@ class _Trial:
         self._state = state
         self._queued = queued
         capacity, self._plans = feasibility.protect_plans(state, queued, extra_starts)
-        self._capacity = capacity.copy()
+        self._capacity = with_own_units(capacity, own_units(state, queued.terms))
         self._charged: Counter[int] = Counter()
         self.placements: list[Placement] = []
         self.started = 0

@@ -20,6 +20,7 @@ from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.reservations import window_capacity
 from raftalloc.core.preemption import eligibility, search
+from raftalloc.core.preemption.kept_cards import is_spared
 from raftalloc.core.preemption.planner import find_plan
 from raftalloc.core.preemption.policy import modes
 from raftalloc.core.preemption.search_order import outlasts_grace
@@ -37,6 +38,7 @@ MESSAGES: Final = {
     "wait": "preemption could make room, but the request must wait longer than the grace period",
     "min_run": "cannot preempt yet: allocation {subject} has not run for the minimum run time",
     "hourly_cap": "cannot preempt yet: agent type {subject} has reached the hourly preemption limit",
+    "kept_card": "cannot preempt: the process of allocation {subject} would not leave its GPU",
     "protected": "cannot preempt: allocation {subject} is non-preemptible",
     "reserved": "cannot preempt: allocation {subject} is drawn from a reservation",
     "duration": "preemption could make room only for a shorter run, because a reservation or "
@@ -85,6 +87,7 @@ def _find_protection(state: State, queued: Queued) -> Blocker | None:
     eligible = eligibility.is_request_candidate(state) & eligibility.hourly_cap_allows(
         state, queued
     )
+    eligible &= ~is_spared(state, queued)
     if plan := find_plan(state, queued, 1, eligible):
         rule = "possible" if outlasts_grace(state, queued) else "wait"
         return _blocker(rule, victims=len(plan.victims))
@@ -130,16 +133,17 @@ def _could_preempt_briefly(state: State, queued: Queued) -> bool:
     has_commitments = state.reservations.any_upcoming() or state.planned_starts.by_id
     if not (has_commitments and modes(state, queued)):
         return False
-    plan = find_plan(
-        state, replace(queued, duration_ms=1), 1, eligibility.is_request_candidate(state)
-    )
+    eligible = eligibility.is_request_candidate(state) & ~is_spared(state, queued)
+    plan = find_plan(state, replace(queued, duration_ms=1), 1, eligible)
     return bool(plan and plan.victims)
 
 
 def _relaxations(state: State, queued: Queued) -> Iterator[tuple[str, Mask]]:
     any_age = eligibility.is_request_candidate(state, any_age=True)
-    yield "min_run", any_age & eligibility.hourly_cap_allows(state, queued)
-    yield "hourly_cap", any_age
+    leaving = any_age & ~is_spared(state, queued)
+    yield "min_run", leaving & eligibility.hourly_cap_allows(state, queued)
+    yield "hourly_cap", leaving
+    yield "kept_card", any_age
     unreserved = eligibility.is_running(state) & (eligibility.column(state, "reservation_id") == 0)
     yield "protected", unreserved
 

@@ -10,6 +10,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.planned_quota import plans_under
 from raftalloc.core.scheduler.backfill.precedence import may_pass, yields_capacity
 from raftalloc.core.scheduler.backfill.spare_access import may_use_spare_kinds, without_spare_kinds
+from raftalloc.core.scheduler.backfill.withheld_cards import awaits_former_holder
 from raftalloc.core.scheduler.order.classes import outranks_wait
 from raftalloc.core.scheduler.order.pairs import QueueRank
 from raftalloc.core.state.queue.plans import PlannedStart
@@ -113,6 +114,9 @@ class ProtectedStarts:
             if extra.event.request_id == request_id and extra is not plan:
                 return False  # A newer plan replaces it.
         if request_id in (self._queued.request_id, self._ignored_id):
+            return False
+        terms = self._queued.terms
+        if terms.former_grants and awaits_former_holder(self._state, plan, terms):
             return False
         if not plan.kind.yields_to_rank:
             return True

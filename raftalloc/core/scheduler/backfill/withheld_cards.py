@@ -9,6 +9,9 @@ from typing import Final
 
 from raftalloc.core.model.events import Promised
 from raftalloc.core.model.fleet.cards import WithheldCard
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.placement.own_cards import own_units
 from raftalloc.core.state.queue.plans import PlannedStart
 from raftalloc.core.state.root import State
 
@@ -31,6 +34,14 @@ def awaited_units(state: State, planned: PlannedStart, node_id: str) -> dict[int
     if planned.event.start_ms != _reported_by_ms(state, planned):
         return {}
     return {card.device: card.units for card in _planned_cards(state, planned, node_id)}
+
+
+def awaits_former_holder(state: State, planned: PlannedStart, spec: PlacementSpec) -> bool:
+    """Return whether a plan needs units that the requesting process itself keeps withheld."""
+    return any(
+        planned.devices.get(state.fleet.ids[row], {}).get(device, 0) > DEVICE_UNITS - units
+        for (row, device), units in own_units(state, spec).items()
+    )
 
 
 def _reported_by_ms(state: State, planned: PlannedStart) -> int:

@@ -195,7 +195,9 @@ export function reasons({ sets, blockers, possible_deadlock, deadlock_unlikely }
 export function mainReason(explanation) {
   const { blockers, filtered, feasible_count, possible_deadlock, deadlock_unlikely } = explanation;
   if (possible_deadlock && !deadlock_unlikely) return prose(possible_deadlock.split(";")[0]);
-  const [first = "It fits, and waits for its turn"] = reasons(explanation);
+  const [reason = "It fits, and waits for its turn"] = reasons(explanation);
+  const kept = blockers.find(({ code }) => code === "CARD_WITHHELD")?.message;
+  const first = kept && !reason.includes(prose(kept)) ? `${reason}; ${prose(kept)}` : reason;
   const unready = blockers.find(({ code, alternative }) => code === "NODE_NOT_READY" && !alternative);
   if (!unready) return first;
   const [subject, rule] = [unready.subject, localTimes(unready.rule)];

@@ -59,6 +59,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_by_policy
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.placement.own_cards import OwnUnits, own_units
 from raftalloc.core.placement.providers import chosen_providers
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.request_costs import Candidates
@@ -549,15 +550,24 @@ def _choose_reserved_devices(
     """Select one member's devices. `remaining` is as in `free_device_units`."""
     if not demand.gpu:
         return ()
-    models = state.fleet.model_mask(*demand.cards)[state.fleet.row(reservation.event.node_id)]
-    return choose_by_policy(state, demand, free_device_units(state, reservation, remaining), models)
+    row = state.fleet.row(reservation.event.node_id)
+    models = state.fleet.model_mask(*demand.cards)[row]
+    own = own_units(state, demand.spec) if demand.spec.former_grants else None
+    free = free_device_units(state, reservation, remaining, own)
+    if own:
+        is_own = np.array([(row, device) in own for device in range(len(models))])
+        if devices := choose_by_policy(state, demand, free, models & is_own):
+            return devices
+    return choose_by_policy(state, demand, free, models)
 
 
-def free_device_units(state: State, reservation: Reservation, remaining: dict[int, int]) -> Column:
+def free_device_units(
+    state: State, reservation: Reservation, remaining: dict[int, int], own: OwnUnits | None = None
+) -> Column:
     """Return how much of the `remaining` units on each GPU of a reservation's node can be drawn.
 
     `remaining` is not `reservation.remaining`. It is `reservation.devices`, less what the request's
-    earlier members would take.
+    earlier members would take. `own` has the withheld units that the request may have.
     """
     row = state.fleet.row(reservation.event.node_id)
     free: Column = np.zeros_like(state.fleet.device_free[row])
@@ -565,6 +575,6 @@ def free_device_units(state: State, reservation: Reservation, remaining: dict[in
         # Preempted allocations may still be using the device. If 1000 units are held and 600 vacant,
         # 400 cannot be drawn yet.
         vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
-        vacant -= state.fleet.withheld_units(row, device)
+        vacant -= state.fleet.withheld_units(row, device) - (own[row, device] if own else 0)
         free[device] = amount - max(0, reservation.devices[device] - vacant)
     return free

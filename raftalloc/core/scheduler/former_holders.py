@@ -1,0 +1,126 @@
+"""Let the process that lost a grant have its withheld GPUs again: the rule `former_holders`.
+
+1. A request names the grants that its process has lost. Those that check out become its `former_grants`.
+2. Their withheld units are free for that request alone (`placement.own_cards`).
+3. The grant records what it has `regained`, which ends the withholding (`evolve.former_holders`).
+
+A process that frees its memory and asks again at once must not pass the queue, or undo its preemption. So
+if a request ahead could use the card, the former holder waits until the node should have reported it free.
+A card that is still withheld then is of use to nobody else, and its new grant is not preempted for it.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
+
+from raftalloc.core import work
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.fleet.cards import LostGrant, WithheldCard
+from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX, FormerGrant, NamedGrant
+from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.model.scheduling.saved_request import SavedRequest, decode_saved_request
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.own_cards import own_parts
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
+from raftalloc.core.scheduler.feasibility import known_parts
+from raftalloc.core.scheduler.order.pairs import QueueRank
+from raftalloc.core.state.root import State
+
+
+def with_former_grants(state: State, queued: Queued, named: Sequence[NamedGrant]) -> Queued:
+    """Give a new request those of the named grants that its principal held, and that still matter."""
+    found: dict[int, FormerGrant] = {}
+    # A holder that was cut off gives up a grant before the cluster ends it.
+    for each in work.counted(named, 3):
+        row = state.allocations.row(each.allocation_id)
+        if row >= 0 and _is_held_by(state, row, each, queued.principal):
+            found |= _if_watched(state, row, from_ms=0)
+    wanted = dict.fromkeys(named)
+    for node_id, card, lost in _withheld_grants(state):
+        name = NamedGrant(lost.allocation_id, lost.token, lost.granted_ms)
+        if name in wanted and lost.principal == queued.principal:
+            from_ms = card.since_ms + REPORT_WAIT_MS
+            if from_ms > state.now_ms and _has_rival(state, queued, node_id, card.device):
+                found[lost.allocation_id] = FormerGrant(lost.allocation_id, node_id, from_ms)
+            found.setdefault(lost.allocation_id, FormerGrant(lost.allocation_id, node_id))
+    return replace(queued, terms=_with_grants(queued.terms, found)) if found else queued
+
+
+def requeued_terms(state: State, row: int, terms: PlacementSpec, members: int) -> PlacementSpec:
+    """Add the grants of a victim that is about to end, and of its gang, to the terms of its new request."""
+    from_ms = state.now_ms + REPORT_WAIT_MS
+    found = _if_watched(state, row, from_ms)
+    if members > 1:
+        first_id = decode_saved_request(
+            state.strings.text(state.allocations.get(row, "wish"))
+        ).gang_id
+        for node_id, _, lost in _withheld_grants(state):
+            if first_id <= lost.allocation_id < first_id + members:
+                found[lost.allocation_id] = FormerGrant(lost.allocation_id, node_id, from_ms)
+    return _with_grants(terms, found)
+
+
+def with_regained(
+    state: State, saved: SavedRequest, terms: PlacementSpec, placement: Placement
+) -> SavedRequest:
+    """Record the withheld units that a member takes."""
+    devices = dict(placement.devices)
+    regained: dict[int, None] = {}
+    keeps_cards, process = False, ""
+    for former, card, lost in own_parts(state, terms):
+        if state.fleet.row(former.node_id) == placement.node and card.device in devices:
+            regained[lost.allocation_id] = None
+            if former.from_ms or card.since_ms + REPORT_WAIT_MS <= state.now_ms:
+                keeps_cards, process = True, process or card.process
+    return replace(saved, regained=tuple(regained), keeps_cards=keeps_cards, process=process)
+
+
+def _with_grants(terms: PlacementSpec, found: dict[int, FormerGrant]) -> PlacementSpec:
+    # Sort, because the order of the watches differs between replicas.
+    grants = (found[allocation_id] for allocation_id in sorted(found))
+    return replace(terms, former_grants=tuple(islice(grants, FORMER_GRANTS_MAX)))
+
+
+def _withheld_grants(state: State) -> Iterator[tuple[str, WithheldCard, LostGrant]]:
+    for watch in work.counted(state.fleet.card_watches.values(), 1):
+        for card in watch.withheld:
+            for lost in work.counted(card.lost, 2):
+                yield watch.node_id, card, lost
+
+
+def _is_held_by(state: State, row: int, named: NamedGrant, principal: str) -> bool:
+    get = state.allocations.get
+    is_same = (get(row, "token"), get(row, "granted_ms")) == (named.token, named.granted_ms)
+    return is_same and state.strings.text(get(row, "principal")) == principal
+
+
+def _if_watched(state: State, row: int, from_ms: int) -> dict[int, FormerGrant]:
+    """Return a live allocation as a former grant, if its end would withhold a card."""
+    get = state.allocations.get
+    watch = state.fleet.card_watches.get(get(row, "node"))
+    if watch is None or not watch.devices & get(row, "devices"):
+        return {}
+    return {get(row, "id"): FormerGrant(get(row, "id"), watch.node_id, from_ms)}
+
+
+def _has_rival(state: State, queued: Queued, node_id: str, device: int) -> bool:
+    """Return whether a pending request ahead of a new one could use a card."""
+    if not state.queue.requests:
+        return False
+    fleet = state.fleet
+    row = fleet.row(node_id)
+    rank = QueueRank(state, queued)
+    for bucket in work.counted(state.queue.buckets.by_key.values(), 30):
+        head = state.queue.requests[bucket.head]
+        could_use = any(
+            demand.gpu
+            and fleet.model_mask(*demand.cards)[row, device]
+            and eligible_nodes(state, demand)[row]
+            for _, demand in known_parts(state, head.queued)
+        )
+        if could_use and (
+            head.queued.request_id in state.planned_starts.claims or rank.is_behind(head)
+        ):
+            return True
+    return False

@@ -1,0 +1,290 @@
+"""The process that lost a grant may have its withheld card again, and nobody else may."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftalloc.api.v1 import allocator_pb2, queue_pb2
+from raftalloc.core.access.scope import Scope
+from raftalloc.core.access.tenant_events import visible_event
+from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.model.commands import (
+    BEST_FIT,
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    Origin,
+    SetQueue,
+    Terminate,
+)
+from raftalloc.core.model.events import Ended, Granted, Preempting
+from raftalloc.core.model.records import FITS_NOW, GRANTED, REJECTED
+from raftalloc.core.model.rules import RULES_13
+from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX, NamedGrant
+from raftalloc.core.query.explanation.explain import explain, explain_pending
+from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
+from raftalloc.errors import InvalidRequest
+from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.server.servicers.shortages import add_to_queue
+from tests.core.decide.test_withheld_cards import HOUR_MS, PYTHON, ask, holders, report, watched
+from tests.core.support.commands import allocate, node, reserve
+
+PREEMPTION = SetQueue(preemption=LOWER_PRIORITY, grace_ms=5_000, min_run_ms=0)
+
+
+def name(harness, allocation_id):
+    row, get = harness.state.allocations.row(allocation_id), harness.state.allocations.get
+    return (NamedGrant(allocation_id, get(row, "token"), get(row, "granted_ms")),)
+
+
+def lose(harness, **settings):
+    lost = name(harness, ask(harness, "worker", duration_ms=1_000, **settings))
+    harness.advance(1_000)
+    return lost
+
+
+def withheld(harness):
+    return {card.device: card.units for card in harness.state.fleet.withheld_cards(0)}
+
+
+def last_cards(harness):
+    return [int(device) for device, _ in harness.events(Granted)[-1].devices]
+
+
+def preempt(harness, **settings):
+    lost = name(harness, ask(harness, "worker", priority=LOW, **settings))
+    urgent = ask(harness, "urgent", priority=HIGH)
+    while not harness.events(Ended):
+        harness.advance(1_000)
+    return lost, urgent
+
+
+def lose_third_card():
+    harness = watched(cards=4, oracle=False)
+    others = ask(harness, "other"), ask(harness, "other")
+    lost = lose(harness)
+    harness.release(*others)
+    return harness, lost
+
+
+def test_former_holder_gets_its_card_before_a_free_one():
+    harness, lost = lose_third_card()
+    harness.submit(node("smaller", ("T4",)))
+    ask(harness, "worker", lost_grants=lost, wait_ms=0)
+    assert (harness.events(Granted)[-1].node_id, last_cards(harness)) == ("n", [2])
+    assert not withheld(harness)
+
+
+def test_request_for_more_cards_includes_the_own_one():
+    harness, lost = lose_third_card()
+    ask(harness, "worker", gpu=2_000, lost_grants=lost)
+    assert last_cards(harness) == [0, 2]
+
+
+@pytest.mark.parametrize("gang", [True, False])
+def test_members_include_the_own_card(gang):
+    harness, lost = lose_third_card()
+    ask(harness, "worker", count=2, gang=gang, lost_grants=lost)
+    assert holders(harness) == ["worker"] * 2
+    assert not withheld(harness)
+
+
+def test_smaller_request_leaves_the_rest_withheld():
+    harness = watched(cards=2, oracle=False)
+    lost = lose(harness, gpu=2_000)
+    ask(harness, "worker", gpu=400, lost_grants=lost)
+    assert withheld(harness) == {0: 600, 1: 1_000}
+    ask(harness, "other", gpu=400)
+    assert holders(harness) == ["worker"]
+
+
+def test_former_holder_of_a_share_does_not_get_anothers_share():
+    harness = watched(oracle=False)
+    lose(harness, gpu=500)
+    lost = lose(harness, gpu=500)
+    assert harness.submit(allocate("worker", gpu=600, lost_grants=lost)).status == REJECTED
+    assert harness.submit(allocate("worker", gpu=500, lost_grants=lost)).status == GRANTED
+    assert withheld(harness) == {0: 500}
+
+
+@pytest.mark.parametrize("wrong", ["allocation_id", "token", "granted_ms", "principal"])
+def test_grant_counts_only_for_its_holder(wrong):
+    harness = watched(oracle=False)
+    (lost,) = lose(harness)
+    origin = Origin("mallory") if wrong == "principal" else Origin()
+    if wrong != "principal":
+        lost = replace(lost, **{wrong: getattr(lost, wrong) + 1})
+    outcome = harness.submit(allocate("worker", gpu=1_000, lost_grants=(lost,)), origin=origin)
+    assert outcome.status == REJECTED
+
+
+def test_waiting_former_holder_starts_when_its_other_resources_are_free():
+    harness = watched(oracle=False)
+    lost = lose(harness)
+    busy = harness.submit(allocate("busy", cpu=4_000)).subject
+    ask(harness, "worker", cpu=1_000, lost_grants=lost)
+    harness.release(busy)
+    assert holders(harness) == ["worker"]
+
+
+def test_grant_that_was_given_up_before_its_end_counts_afterwards():
+    harness = watched(oracle=False)
+    lost = name(harness, ask(harness, "worker", lease_ttl_ms=5_000))
+    ask(harness, "worker", lost_grants=lost)
+    harness.advance(5_000)
+    assert len(harness.events(Granted)) == 2
+
+
+@pytest.mark.parametrize("waited_ms", [0, HOUR_MS // 8])
+def test_earlier_request_for_the_card_delays_the_former_holder_only_until_a_report_is_due(
+    waited_ms,
+):
+    harness = watched(SetQueue(ageing_ms=10_000), cards=2, oracle=False)
+    first = ask(harness, "worker", priority=LOW)
+    lost = name(harness, first)
+    ask(harness, "wide", gpu=2_000, priority=HIGH)
+    harness.advance(waited_ms)
+    ask(harness, "filler", priority=LOW)
+    harness.submit(Terminate(first, "test"))
+    ask(harness, "worker", priority=LOW, lost_grants=lost)
+    harness.advance(REPORT_WAIT_MS - 1)
+    assert "worker" not in holders(harness)
+    harness.advance(1)
+    assert "worker" in holders(harness)
+
+
+@pytest.mark.parametrize("requeue", [True, False])
+def test_victim_that_stays_on_its_card_gets_it_back_and_is_not_preempted_again(requeue):
+    harness = watched(PREEMPTION, oracle=False)
+    lost, urgent = preempt(harness, requeue=requeue, same_process=requeue)
+    if not requeue:
+        ask(harness, "worker", priority=LOW, lost_grants=lost)
+    report(harness, 830)
+    harness.advance(300_000)
+    assert holders(harness) == ["worker"]
+    assert len(harness.events(Preempting)) == 1
+    blockers = explain_pending(harness.state, urgent).blockers
+    assert "kept_card" in [each.rule for each in blockers]
+    went_back = f"GPU 0 of node n went back to {PYTHON} of agent worker, which had not left it"
+    assert went_back in [each.message for each in blockers]
+
+
+@pytest.mark.parametrize("requeue", [True, False])
+def test_victim_that_frees_its_card_does_not_undo_its_preemption(requeue):
+    harness = watched(PREEMPTION, oracle=False)
+    lost, _ = preempt(harness, requeue=requeue, same_process=requeue)
+    if not requeue:
+        ask(harness, "worker", priority=LOW, lost_grants=lost)
+    report(harness, 830)
+    harness.advance(10_000)
+    report(harness, 0)
+    assert holders(harness) == ["urgent"]
+
+
+def test_requeued_victim_of_another_process_waits():
+    harness = watched(PREEMPTION, oracle=False)
+    preempt(harness, requeue=True)
+    harness.advance(300_000)
+    assert holders(harness) == []
+
+
+def test_requeued_gang_gets_all_its_cards_back():
+    harness = watched(PREEMPTION, cards=2, oracle=False)
+    preempt(harness, requeue=True, same_process=True, count=2, gang=True)
+    harness.advance(300_000)
+    assert holders(harness) == ["worker"] * 2
+    assert len(harness.events(Preempting)) == 2
+
+
+def test_card_that_was_regained_at_once_can_be_preempted():
+    harness = watched(PREEMPTION, oracle=False)
+    ask(harness, "worker", priority=LOW, lost_grants=lose(harness))
+    ask(harness, "urgent", priority=HIGH)
+    assert harness.events(Preempting)
+
+
+def test_former_holder_can_be_preempted_for_other_resources():
+    harness = watched(PREEMPTION, oracle=False)
+    lost = lose(harness)
+    harness.advance(REPORT_WAIT_MS)
+    ask(harness, "worker", cpu=4_000, priority=LOW, lost_grants=lost)
+    harness.submit(allocate("urgent", cpu=4_000, priority=HIGH, wait_ms=HOUR_MS))
+    harness.advance(6_000)
+    assert holders(harness) == ["urgent"]
+
+
+def test_draw_gets_its_reservations_card_again():
+    harness = watched(cards=2, oracle=False)
+    harness.submit(reserve("worker", gpu=2_000, start_ms=2_000, duration_ms=HOUR_MS))
+    draw = {"reservation_id": harness.state.next_id - 1}
+    harness.advance(2_000)
+    other = ask(harness, "worker", **draw)
+    lost = lose(harness, **draw)
+    harness.release(other)
+    ask(harness, "worker", lost_grants=lost, **draw)
+    assert last_cards(harness) == [1]
+    assert not withheld(harness)
+
+
+def test_retry_with_a_key_may_name_other_grants():
+    harness = watched(cards=2, oracle=False)
+    lost = lose(harness)
+    request, origin = allocate("worker", gpu=1_000), Origin(key="k")
+    first = harness.submit(replace(request, lost_grants=lost), origin=origin)
+    retry = harness.submit(request, origin=origin)
+    assert (retry.replayed, retry.subject) == (True, first.subject)
+
+
+def test_explanation_counts_on_the_own_card():
+    harness = watched(oracle=False)
+    request = allocate("worker", gpu=1_000, lost_grants=lose(harness))
+    assert explain(harness.state, request, principal=Origin().principal).verdict == FITS_NOW
+
+
+def test_tenant_learns_that_a_card_is_kept_but_not_by_which_process():
+    harness = watched(oracle=False)
+    lost = lose(harness)
+    ask(harness, "new")
+    report(harness, 830)
+    tenant = TenantView(harness.state, Scope(quotas=("new", "worker")), "bob")
+
+    def queue_line(view):
+        response = queue_pb2.GetQueueResponse()
+        add_to_queue(harness.state, response, view, harness.now_ms, "")
+        return response.shortages[0].message
+
+    assert queue_line(None).endswith(f"; GPU 0 of node n is withheld until {PYTHON} has left it")
+    assert queue_line(tenant).endswith("is withheld until its former holder has left it")
+    harness.advance(REPORT_WAIT_MS)
+    ask(harness, "worker", lost_grants=lost)
+    assert PYTHON in queue_line(None)
+    assert queue_line(tenant).endswith("went back to its former holder, which had not left it")
+    assert PYTHON not in repr(visible_event(tenant, harness.events(Granted)[-1], lambda _: True))
+
+
+def convert(harness, **fields):
+    request = allocator_pb2.AllocateRequest(agent_id="a", resources={"gpu": 1_000}, **fields)
+    return RequestCache(BEST_FIT).at(harness.state).parse_command(request)
+
+
+def test_server_drops_the_fields_under_older_rules():
+    harness = watched(rules=RULES_13, oracle=False)
+    requeue = {"wait_ms": 1, "on_preempt": "ON_PREEMPT_REQUEUE"}
+    lost = [{"allocation_id": 1, "fencing_token": 1}]
+    named = convert(harness, lost_grants=lost, same_process=True, **requeue)
+    assert named == convert(harness, **requeue)
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"lost_grants": [{"allocation_id": 1}]}, "lost_grants[0].fencing_token"),
+        ({"lost_grants": [{"fencing_token": 1}]}, "lost_grants[0].allocation_id"),
+        ({"lost_grants": [{}] * (FORMER_GRANTS_MAX + 1)}, "lost_grants"),
+        ({"same_process": True}, "same_process"),
+    ],
+)
+def test_invalid_field_is_named(fields, field):
+    with pytest.raises(InvalidRequest) as raised:
+        convert(watched(), **fields)
+    assert raised.value.field == field
