@@ -37,6 +37,7 @@ from raftalloc.core.model.quotas.quota_spec import (
 )
 from raftalloc.core.model.rules import RULES_3, RULES_4, RULES_5, RULES_6, RULES_8, RULES_12
 from raftalloc.core.model.scheduling import placement_spec as placement
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.quota.collection import UNUSED_MS
@@ -683,6 +684,25 @@ class Workload:
         rows = [row for row in allocations.live_rows().tolist() if allocations.get(row, "devices")]
         ids = sorted(allocations.get(row, "id") for row in rows)
         yield self._entry([c.Terminate(self.pick(0, *ids), "test")])
+        if self.state.rules.former_holders:
+            yield self._entry(self._as_former_holder() for _ in range(self.pick(1, 3)))
+
+    def _as_former_holder(self) -> c.Allocate:
+        """Return any request, but for GPUs, from a process that has lost some."""
+        watches = sorted(self.state.fleet.card_watches.items())
+        lost = [each for _, watch in watches for card in watch.withheld for each in card.lost]
+        request = self.allocate()
+        gpu = 1_000 if request.terms.gpu_memory_mib else self.pick(300, 500, 1_000, 1_000, 2_000)
+        return replace(
+            request,
+            demand=tuple(sorted((dict(request.demand) | {"gpu": gpu}).items())),
+            lost_grants=tuple(
+                NamedGrant(each.allocation_id, each.token, each.granted_ms)
+                for each in lost
+                if self.rng.happens(0.7)
+            ),
+            same_process=request.requeue,
+        )
 
     def report_cards(self, node_id: str = "") -> ReportCards:
         cards = tuple(

@@ -16,6 +16,10 @@ _CANCELLED = (
 
 WANTED = {
     "budgets.reservation_must_fit_the_budget": (True, "a reservation spends cost budgets"),
+    "cards.worker_that_keeps_its_memory_acquires_again": (
+        dict.fromkeys(["duration", "termination", "preemption"], "not granted"),
+        "the process that lost a card may have it again",
+    ),
     "requires.loop_saves_each_row_beside_a_busy_service": ("Rejected", _GOES_ON),
     "requires.loop_puts_off_a_row_while_a_rival_holds": ("Rejected", _GOES_ON),
     "requires.loop_repeats_a_short_wait": ("Rejected", _GOES_ON),
@@ -54,10 +58,6 @@ KNOWN_FAULTS = {
     ),
     "cards.card_with_unlisted_memory_returns": ("not granted", _NOT_ITS_MEMORY),
     "cards.lost_share_returns_beside_a_large_one": ("not granted", _NOT_ITS_MEMORY),
-    "cards.worker_that_keeps_its_memory_acquires_again": (
-        dict.fromkeys(["duration", "termination", "preemption"], "not granted"),
-        "a card is withheld from its former holder too",
-    ),
 }
 """By program, the wrong result that the working tree gives, and the fault. A fix must remove the entry."""
 

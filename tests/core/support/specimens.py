@@ -61,6 +61,7 @@ from raftalloc.core.model.quotas.quota_spec import (
     QuotaSpec,
 )
 from raftalloc.core.model.scheduling import reservation_templates as templates
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.model.scheduling.placement_spec import (
     GANG_SPREAD,
     Affinity,
@@ -268,6 +269,10 @@ COMMANDS: tuple[Command, ...] = (
     commands.Allocate("a", "a", "", 2, (("cpu", 1000),), terms=PlacementSpec(non_migratable=True)),
     costs.SetPrices(*PRICE_HISTORY, earlier_zones=EARLIER_ZONES),
     ReportCards("n1", (CardFill(1, processes=(CardProcess(7, 830, True, "python"),), is_working=True),), 9_000, 60_000),
+    commands.Allocate(
+        "a", "a", "", 2, (("gpu", 1000),), wait_ms=9_000, requeue=True,
+        lost_grants=(NamedGrant(7, 3, 8_000),), same_process=True,
+    ),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
