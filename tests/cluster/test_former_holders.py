@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftalloc import AllocationLost, ResourceManager
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.agent.fake_nvml import SharedDriver
 from tests.cluster.stopping import stop
@@ -27,7 +27,7 @@ with SyncResourceManager() as manager:
     try:
         manager.acquire(gpu=1, agent_id="worker", wait={wait})
     except Rejected as error:
-        print(error)
+        print(error, error.remedy)
 """
 
 
@@ -69,8 +69,12 @@ async def workstation(directory):
         manager = await stack.enter_async_context(connect())
         await manager.set_queue(preemption="lower_priority", grace="1s", min_run=0)
         await spawn(*COMMAND, "agent", "--node-id", "gpu1")
-        await until(manager.list_nodes)
-        await asyncio.sleep(3)  # For the first report of the card.
+        reports = events_pb2.ReadRequest(from_index=1, filter={"types": ["CardsWatched"]})
+
+        async def is_watched():
+            return (await manager.client.events.read(reports)).events
+
+        await asyncio.wait_for(until(is_watched), 60)
         yield SimpleNamespace(
             manager=manager, connect=connect, fill=fill, spawn=spawn, output_of=output_of
         )
@@ -90,7 +94,7 @@ async def until_process_is_named(box):
         nodes = await box.manager.client.fleet.list_nodes(fleet_pb2.ListNodesRequest())
         return nodes.nodes[0].devices[0].process
 
-    await until(names_process)
+    await asyncio.wait_for(until(names_process), 30)
 
 
 def test_worker_recovers_from_its_duration_and_a_termination_while_others_are_refused(tmp_path):
@@ -108,13 +112,11 @@ def test_worker_recovers_from_its_duration_and_a_termination_while_others_are_re
                 await box.output_of(*COMMAND, "run", "gpu=1", "--wait", "1s", "--", "true"),
             ]
             for refusal in refusals:
-                print(refusal)
                 assert WITHHELD in refusal
                 assert "until that process has left its GPU" in refusal
 
-            async with box.connect() as other_manager:
-                async with other_manager.acquire(gpu=1, idempotency_key="again") as gpu:
-                    assert gpu.devices == (0,)
+            async with box.connect() as other, other.acquire(gpu=1, idempotency_key="k") as gpu:
+                assert gpu.devices == (0,)
 
     asyncio.run(scenario())
 
@@ -135,14 +137,12 @@ def test_worker_recovers_from_a_preemption_while_the_urgent_job_is_told_its_proc
             async with again as gpu:
                 waiting = allocator_pb2.ListRequest(state="STATE_WAITING")
                 (request,) = (await box.manager.client.allocator.list(waiting)).allocations
-                print(await box.output_of(*COMMAND, "explain", str(request.id)))
                 assert WENT_BACK in await box.output_of(*COMMAND, "explain", str(request.id))
                 assert WENT_BACK in await box.output_of(*COMMAND, "queue", "list")
                 await asyncio.sleep(20)  # Longer than the time between two searches for victims.
                 assert not gpu.preempt_at
                 box.fill()
             log = " ".join((await urgent[0].communicate())[0].decode().split())
-            print(log)
             assert WITHHELD in log
             assert WENT_BACK in log
             assert log.endswith("urgent ran")

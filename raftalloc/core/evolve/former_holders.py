@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from raftalloc.core.state.card_uses import resume_uses
 from raftalloc.core.evolve import cards, invalidation
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.fleet.cards import WithheldCard
+from raftalloc.core.state.card_uses import resume_uses
 from raftalloc.core.state.root import State
 
 

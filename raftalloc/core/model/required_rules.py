@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, PricesSet, SetPrices
 from raftalloc.core.model.accounting.price_history import effective_times
-from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
 
 if TYPE_CHECKING:

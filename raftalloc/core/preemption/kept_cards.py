@@ -15,7 +15,7 @@ from raftalloc.core.state.root import State
 
 def keeping_rows(state: State) -> Column:
     """Return the allocations whose process stayed on their cards when it last lost them."""
-    if not (state.rules.former_holders and state.fleet.card_watches):
+    if not state.rules.former_holders:
         return np.zeros(0, np.int64)
     saved = column(state, "wish")
     work.spend(10 + len(saved) // 100)
@@ -32,8 +32,8 @@ def keeping_rows(state: State) -> Column:
 def is_spared(state: State, queued: Queued) -> Mask:
     """Select the allocations that keep their cards, and their gangs, if the request needs a GPU."""
     spared = np.zeros(state.allocations.table.high_water, np.bool_)
-    rows = keeping_rows(state)
-    if len(rows) and any(demand.gpu for _, demand in known_parts(state, queued)):
+    needs_gpu = any(demand.gpu for _, demand in known_parts(state, queued))
+    if needs_gpu and len(rows := keeping_rows(state)):
         spared[rows] = True
         keys = dict.fromkeys(column(state, "wish")[rows].tolist())
         if gangs := [

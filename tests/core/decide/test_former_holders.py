@@ -26,6 +26,7 @@ from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.servicers.shortages import add_to_queue
+from raftalloc.service.reads.forecast import forecast
 from tests.core.decide.test_withheld_cards import HOUR_MS, PYTHON, ask, holders, report, watched
 from tests.core.support.commands import allocate, node, reserve
 
@@ -163,6 +164,7 @@ def test_victim_that_stays_on_its_card_gets_it_back_and_is_not_preempted_again(r
     harness.advance(300_000)
     assert holders(harness) == ["worker"]
     assert len(harness.events(Preempting)) == 1
+    assert urgent not in forecast(harness.state).starts
     blockers = explain_pending(harness.state, urgent).blockers
     assert "kept_card" in [each.rule for each in blockers]
     went_back = f"GPU 0 of node n went back to {PYTHON} of agent worker, which had not left it"

@@ -1,0 +1,65 @@
+"""A process names the GPU grants that it has lost in its later requests for GPUs."""
+
+import os
+
+import pytest
+
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.client.handles import lost_grants
+from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX
+
+
+@pytest.fixture(autouse=True)
+def no_lost_grants():
+    lost_grants._LOST.clear()
+    yield
+    lost_grants._LOST.clear()
+
+
+def grant(number, devices=(0,), gpu=1_000):
+    times = {"fencing_token": number, "granted_ms": number}
+    return Allocation(id=number, node_id="n", devices=devices, resources={"gpu": gpu}, **times)
+
+
+def named(**fields):
+    request = AllocateRequest(**fields or {"resources": {"gpu": 1_000}})
+    lost_grants.name_lost_grants(request)
+    lost_grants.name_lost_grants(request)  # A request that lapsed is sent again.
+    return [each.allocation_id for each in request.lost_grants]
+
+
+def test_only_requests_for_gpus_name_lost_grants():
+    lost_grants.record_lost(grant(1))
+    lost_grants.record_lost(grant(2, devices=()))
+    assert named() == named(gpu_memory_mib=1_024) == [1]
+    assert named(terms={"alternatives": [{"resources": {"gpu": 500}}]}) == [1]
+    assert named(resources={"cpu": 1_000}) == []
+
+
+def test_request_for_another_process_names_none():
+    lost_grants.record_lost(grant(1))
+    with lost_grants.for_other_processes():
+        assert named() == []
+
+
+def test_grant_is_forgotten_once_all_its_cards_were_granted_whole():
+    lost_grants.record_lost(grant(1, devices=(0, 1), gpu=2_000))
+    lost_grants.forget_regained([grant(2), grant(3, devices=(1,), gpu=500)])
+    assert named() == [1]
+    lost_grants.forget_regained([grant(4, devices=(1,))])
+    assert named() == []
+
+
+def test_only_the_latest_grants_are_kept():
+    for number in range(1, FORMER_GRANTS_MAX + 2):
+        lost_grants.record_lost(grant(number))
+    assert named() == list(range(2, FORMER_GRANTS_MAX + 2))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_has_lost_nothing():
+    lost_grants.record_lost(grant(1))
+    if not (child := os.fork()):
+        os._exit(len(lost_grants._LOST))
+    assert os.waitpid(child, 0)[1] == 0
