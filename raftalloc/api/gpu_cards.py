@@ -36,6 +36,7 @@ class GpuCard:
         model: The model name.
         busy: Whether a process without an allocation was using it at the node's last report.
         memory_mib: Its size by the node's `gpu.memory_gb`, or None if that is unknown.
+        out_of_service: "cordoned" or "withheld" if it is out of service, and otherwise empty.
     """
 
     index: str
@@ -43,6 +44,7 @@ class GpuCard:
     model: str
     busy: bool
     memory_mib: int | None = field(default=None, compare=False)
+    out_of_service: str = field(default="", compare=False)
 
     @property
     def cuda_name(self) -> str:
@@ -75,6 +77,7 @@ def list_cards(node: fleet_pb2.Node) -> tuple[GpuCard, ...]:
             device.model,
             device.busy,
             sizes_mib.get(number),
+            "cordoned" if device.cordoned else "withheld" if device.withheld else "",
         )
         for number, device in enumerate(node.devices)
     )

@@ -82,7 +82,7 @@ CATALOG: Final[dict[str, Treatment]] = {
         replaces="NodeRegistered NodeStateChanged",
         deletes="NodeRemoved",
         implies="NodeMoved NodeContactChanged",
-        notes="NodeThrottled NodeUnthrottled",
+        notes="NodeThrottled NodeUnthrottled CardCordoned CardUncordoned",
     ),
     **_group("pool", "name", replaces="PoolSet", deletes="PoolDeleted"),
     **_group("pool", "node_id", replaces="PoolNodeChanged"),

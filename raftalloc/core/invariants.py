@@ -164,7 +164,8 @@ def _check_devices(state: State) -> Iterator[str]:
                 yield f"device {device} of {fleet.ids[row]}: held {fleet.device_held[key]}"
             capacity = DEVICE_UNITS if device < count else 0
             free = capacity - used.get(key, 0) - held.get(key, 0)
-            if int(fleet.device_free[key]) != free - withheld:
+            cordoned = DEVICE_UNITS if device in fleet.cordoned_devices(row) else 0
+            if int(fleet.device_free[key]) != free - withheld - cordoned:
                 yield f"device {device} of {fleet.ids[row]}: free {fleet.device_free[key]}"
             # An open reservation may hold a device that victims have yet to vacate.
             vacating = held.get(key, 0) if _is_vacating(state, row) else 0

@@ -77,23 +77,38 @@ class FleetMixin(ManagerBase):
         """List the nodes and providers that the caller may see."""
         return [Node.of(node) async for node in self._client.fleet.list_all_nodes()]
 
-    async def cordon(self, node_id: str) -> None:
-        """Stop placing work on a node or provider. Its allocations continue.
+    async def cordon(self, node_id: str, *, gpu: int | str | None = None) -> None:
+        """Stop placing work on a node or provider, or on one GPU. Its allocations continue.
+
+        Args:
+            node_id: The node or provider.
+            gpu: The `index` of one of the node's `gpus`. The cordon follows the card's UUID.
 
         Raises:
-            Rejected: `UNKNOWN_NODE`.
+            Rejected: `UNKNOWN_NODE`, or `NODE_STATE` for a GPU of a Kubernetes node.
         """
-        request = fleet_pb2.CordonRequest(node_id=check_name(node_id, field="node_id"))
+        request = fleet_pb2.CordonRequest(
+            node_id=check_name(node_id, field="node_id"), gpu=_card_number(gpu)
+        )
         await self._client.fleet.cordon(request)
 
-    async def uncordon(self, node_id: str) -> None:
+    async def uncordon(self, node_id: str, *, gpu: int | str | None = None) -> None:
         """Place work on a node or provider again, and cancel its drain.
 
+        Args:
+            node_id: The node or provider.
+            gpu: Instead, return this cordoned or withheld GPU to service. A warning is logged if it
+                is still in use.
+
         Raises:
-            Rejected: `UNKNOWN_NODE`.
+            Rejected: `UNKNOWN_NODE`, or `NODE_STATE` for a GPU of a Kubernetes node.
         """
-        request = fleet_pb2.UncordonRequest(node_id=check_name(node_id, field="node_id"))
-        await self._client.fleet.uncordon(request)
+        request = fleet_pb2.UncordonRequest(
+            node_id=check_name(node_id, field="node_id"), gpu=_card_number(gpu)
+        )
+        response = await self._client.fleet.uncordon(request)
+        for note in response.notes:
+            _log.warning("%s", note)
 
     async def start_resource_tracking(
         self, *, node_id: str = "", attributes: Mapping[str, str] | None = None
@@ -246,3 +261,9 @@ class FleetMixin(ManagerBase):
                 "allocation %d was not moved: %s", result.move.allocation_id, result.refused
             )
         return plan
+
+
+def _card_number(gpu: int | str | None) -> str | None:
+    if gpu is None:
+        return None
+    return check_name(str(gpu) if isinstance(gpu, int) else gpu, field="gpu")

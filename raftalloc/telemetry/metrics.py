@@ -263,6 +263,14 @@ _KIND_GAUGES: Final = (
         "held",
     ),
     (
+        "raftalloc_kind_out_of_service_units",
+        (
+            "Unallocated capacity on cordoned or withheld GPUs, and on nodes and providers that "
+            "are not ready, in canonical units."
+        ),
+        "out_of_service",
+    ),
+    (
         "raftalloc_kind_available_units",
         "Free capacity on ready nodes and providers, in canonical units.",
         "available",

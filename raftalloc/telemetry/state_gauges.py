@@ -21,6 +21,7 @@ from raftalloc.core.model.quotas.periods import EXHAUSTED, ROLLING, format_perio
 from raftalloc.core.model.quotas.quota_spec import IDLE_TIMEOUT_MS_MIN
 from raftalloc.core.model.throttling.throttle import SLOTS
 from raftalloc.core.query.budget_figures import budget_figures
+from raftalloc.core.query.card_cordons import list_cordoned
 from raftalloc.core.query.idle_gpus import CardReadings, find_idle
 from raftalloc.core.query.provider_waits import provider_waiters
 from raftalloc.core.query.reservations import unserved_from_ms
@@ -177,6 +178,11 @@ def _withheld_gpu_rows(scrape: Scrape) -> Iterator[Row]:
     for row, index, card in list_withheld(scrape.state):
         seconds = max(scrape.now_ms - card.since_ms, 0) / 1000
         yield (scrape.state.fleet.ids[row], index, card.process), (seconds,)
+
+
+def _cordoned_gpu_rows(scrape: Scrape) -> Iterator[Row]:
+    for row, _, index in list_cordoned(scrape.state):
+        yield (scrape.state.fleet.ids[row], index), (1,)
 
 
 def _queue_rows(scrape: Scrape) -> Iterator[Row]:
@@ -365,6 +371,12 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             ),
         },
         _withheld_gpu_rows,
+    ),
+    GaugeTable(
+        "cordoned_gpus",
+        ("node", "card"),
+        {"raftalloc_gpu_cordoned": "1 for each GPU that an operator has taken out of service."},
+        _cordoned_gpu_rows,
     ),
     GaugeTable(
         "queue",

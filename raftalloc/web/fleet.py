@@ -30,6 +30,7 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
     """Return all nodes as columns. `load` has the percentage taken of each kind, or `ABSENT`.
 
     `totals` has the amounts of each pool and kind, and `gpus` the devices of each pool and model.
+    `out_of_service` counts the cordoned or withheld GPUs of each node that has any.
     """
     request = parse_message(arguments, fleet_pb2.ListNodesRequest)
     request.in_columns = True
@@ -37,6 +38,7 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
     summary: dict[str, list[Any]] = {"id": [], "pool": [], "state": [], "allocations": []}
     loads: dict[str, list[int]] = {}
     reserved: set[str] = set()
+    closed: dict[str, int] = {}
     totals: Totals = defaultdict(Counter)
     gpus: list[fleet_pb2.GpuTotal] = []
     while True:
@@ -52,10 +54,13 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
         ):
             summary[name] += [values[row] for row in rows]
         gpus += columns.gpus
+        counts = enumerate(columns.out_of_service_count)
+        closed.update((columns.node_id[row], count) for row, count in counts if count)
         places = list(columns.pool), list(columns.state), list(columns.provider)
         for kind in columns.kinds:
             amounts = list(kind.capacity), list(kind.used), list(kind.reserved)
-            _add_totals(totals, kind.kind, zip(*places, *amounts, strict=True))
+            unusable = list(kind.out_of_service) or [0] * len(kind.capacity)
+            _add_totals(totals, kind.kind, zip(*places, *amounts, unusable, strict=True))
             percents = list(map(_percent_taken, *amounts))
             loads.setdefault(kind.kind, [ABSENT] * first).extend(percents[row] for row in rows)
             reserved.update(columns.node_id[row] for row, held in enumerate(kind.reserved) if held)
@@ -68,6 +73,7 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
                 **summary,
                 "load": offered,
                 "reserved": sorted(reserved),
+                "out_of_service": [{"id": name, "count": count} for name, count in closed.items()],
                 "totals": pools,
                 "gpus": gpus,
             }
@@ -78,11 +84,11 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
 
 
 def _add_totals(totals: Totals, kind: str, nodes: Iterable[tuple[Any, ...]]) -> None:
-    for (pool, state, is_provider, capacity, used, reserved), count in Counter(nodes).items():
+    for (pool, state, is_provider, capacity, *taken), count in Counter(nodes).items():
         if capacity and not is_provider:
             is_ready = state == fleet_pb2.Node.STATE_READY
             totals[pool, kind]["capacity"] += count * capacity
-            totals[pool, kind]["free"] += count * is_ready * max(capacity - used - reserved, 0)
+            totals[pool, kind]["free"] += count * is_ready * max(capacity - sum(taken), 0)
 
 
 def _percent_taken(capacity: int, used: int, reserved: int) -> int:

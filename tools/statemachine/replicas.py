@@ -22,6 +22,7 @@ from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
 from tools.statemachine.allowed_models import check_allowed_models
+from tools.statemachine.card_cordons import CardCordonCheck
 from tools.statemachine.card_memory import CardMemoryCheck
 from tools.statemachine.dormant_searches import check_dormant_searches
 from tools.statemachine.idle_capacity import check_idle_capacity
@@ -65,6 +66,7 @@ class Replicas:
         self.live, self.twin = State.genesis(), State.genesis()
         self._loops = LoopDetector()
         self._card_memory = CardMemoryCheck()
+        self._card_cordons = CardCordonCheck()
         self._busy_entries = 0
         self._overlooks_gang = False
 
@@ -101,6 +103,7 @@ class Replicas:
         self.trace += [record.event for record in records]
         self._watch_gangs(rules_version, [record.event for record in records])
         self._card_memory.observe(entry, records)
+        self._card_cordons.observe(records)
         if replay:
             machine.fold(self.twin, records, index=index, at_ms=entry.at_ms)
         else:

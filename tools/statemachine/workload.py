@@ -133,6 +133,8 @@ class Workload:
                 yield from self._call_burst()
             elif self._favours_limiters and self.state.rules.held_rates and self.rng.happens(0.06):
                 yield from self.pick(self._calls_of_holder, self._slow_probes)()
+            elif self.state.rules.named_card_returns and self.uses("card_cordons", 0.04):
+                yield from self._cordon_cards()
             elif self.state.rules.withheld_cards and self.uses("withheld_cards", 0.04):
                 yield from self._take_cards_away()
             elif self._has_sums() and self.rng.happens(0.1):
@@ -660,8 +662,21 @@ class Workload:
         source = self.pick(node_layers.PROGRAM, node_layers.AGENT, node_layers.KUBERNETES)
         return replace(command, source=source, discovered=report, previous=self.pick((), values))
 
+    def cordon(self) -> c.Cordon:
+        return c.Cordon(self.node_id(), self._card())
+
+    def _card(self) -> str:
+        return self.pick("", "", "0", "1", "3") if self.state.rules.named_card_returns else ""
+
+    def _cordon_cards(self) -> Iterator[c.Entry]:
+        """Cordon a card of some nodes, where work or reservations are likely to have it."""
+        yield self._entry(c.Cordon(self.node_id(), self.pick("0", "1")) for _ in range(2))
+
     def uncordon(self) -> c.Uncordon:
         fleet = self.state.fleet
+        if self._card() and (rows := [*fleet.card_cordons, *fleet.card_watches]):
+            row = self.rng.choice(sorted(rows))
+            return c.Uncordon(fleet.ids[row], str(self.pick(0, *fleet.closed_devices(row))))
         closed = [fleet.ids[row] for row in fleet.rows_in_order() if not fleet.is_ready[row]]
         return c.Uncordon(self.rng.choice(closed or NODES))
 
@@ -1121,7 +1136,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     FireTrigger: (4, lambda w: FireTrigger(w.pick(*WORKFLOWS))),
     c.RegisterNode: (14, Workload.register),
     c.MergeNode: (6, Workload.merge_node),
-    c.Cordon: (2, lambda w: c.Cordon(w.node_id())),
+    c.Cordon: (2, Workload.cordon),
     c.Uncordon: (14, Workload.uncordon),
     c.Drain: (5, Workload.drain),
     c.RemoveNode: (1, lambda w: c.RemoveNode(w.node_id(), w.pick(True, False))),

@@ -2619,6 +2619,7 @@ class Blocker(_message.Message):
     with `backoff`, `maximum` or `template` in `rule`. OVERTAKEN counts in `asked` the running
     allocations that went before a pending request, with `overdue`, `priority`, `share` or
     `backfill` in `rule`. CARD_WITHHELD names a node with a GPU that its former holder may still fill.
+    CARD_CORDONED names a node with a GPU that an operator has taken out of service.
     """
     subject: _builtins.str
     """The quota, node, provider or constraint that blocks the request."""

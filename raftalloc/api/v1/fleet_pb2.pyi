@@ -215,6 +215,26 @@ class Node(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OutOfServiceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     PROVIDER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -235,6 +255,7 @@ class Node(_message.Message):
     OVERRIDES_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
+    OUT_OF_SERVICE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     provider: _builtins.bool
     """Whether this is a cluster-wide provider, which supplies `db_connections`, `query_capacity`,
@@ -300,6 +321,10 @@ class Node(_message.Message):
     def maintenance(self) -> _containers.RepeatedCompositeFieldContainer[Global___MaintenanceWindow]:
         """The open and upcoming maintenance windows, by start time."""
 
+    @_builtins.property
+    def out_of_service(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The unallocated amounts of cordoned GPUs, and the withheld ones, by kind, in canonical units."""
+
     def __init__(
         self,
         *,
@@ -323,10 +348,11 @@ class Node(_message.Message):
         overrides: _abc.Iterable[_builtins.str] | None = ...,
         moved: _builtins.bool = ...,
         maintenance: _abc.Iterable[Global___MaintenanceWindow] | None = ...,
+        out_of_service: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["discovered", b"discovered"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "discovered", b"discovered", "drain_deadline_ms", b"drain_deadline_ms", "maintenance", b"maintenance", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "moved", b"moved", "node_id", b"node_id", "overrides", b"overrides", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "throttled", b"throttled", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "discovered", b"discovered", "drain_deadline_ms", b"drain_deadline_ms", "maintenance", b"maintenance", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "moved", b"moved", "node_id", b"node_id", "out_of_service", b"out_of_service", "overrides", b"overrides", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "throttled", b"throttled", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -375,6 +401,7 @@ class Device(_message.Message):
     BUSY_FIELD_NUMBER: _builtins.int
     WITHHELD_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
+    CORDONED_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     used: _builtins.int
     """The allocated fraction in thousandths, from 0 to 1000."""
@@ -382,11 +409,15 @@ class Device(_message.Message):
     """Whether the node last reported it in use while it had no allocation. Placement avoids it."""
     withheld: _builtins.int
     """The thousandths that were taken from their holder, and are not granted until the node reports
-    them free. They count in the node's `reserved`.
+    them free. They count in the node's `out_of_service`.
     """
     process: _builtins.str
     """The process that fills a withheld GPU, such as "process 4242 (python)". It is empty if the
     driver does not name it, or the caller's role is limited to some quotas or pools.
+    """
+    cordoned: _builtins.bool
+    """Whether an operator has taken it out of service. Its unallocated part counts in the node's
+    `out_of_service`.
     """
     def __init__(
         self,
@@ -396,10 +427,11 @@ class Device(_message.Message):
         busy: _builtins.bool = ...,
         withheld: _builtins.int = ...,
         process: _builtins.str = ...,
+        cordoned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "model", b"model", "process", b"process", "used", b"used", "withheld", b"withheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "cordoned", b"cordoned", "model", b"model", "process", b"process", "used", b"used", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1099,7 +1131,12 @@ class CordonRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    GPU_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
+    gpu: _builtins.str
+    """If set, only this GPU is cordoned: its number in nvidia-smi, such as "2", or "0:1" for a MIG
+    instance. The cordon follows the card's UUID. A Kubernetes node refuses it.
+    """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -1109,12 +1146,15 @@ class CordonRequest(_message.Message):
         *,
         node_id: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        gpu: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "gpu", b"gpu", "idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "gpu", b"gpu", "idempotency", b"idempotency", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__gpu: _TypeAlias = _typing.Literal["gpu"]  # noqa: Y015
+    _WhichOneofArgType__gpu: _TypeAlias = _typing.Literal["_gpu", b"_gpu"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu) -> _WhichOneofReturnType__gpu | None: ...
 
 Global___CordonRequest: _TypeAlias = CordonRequest  # noqa: Y015
 
@@ -1124,7 +1164,10 @@ class UncordonRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    GPU_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
+    gpu: _builtins.str
+    """If set, only this GPU returns to service, and the node keeps its state. See CordonRequest."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -1134,12 +1177,15 @@ class UncordonRequest(_message.Message):
         *,
         node_id: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        gpu: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "gpu", b"gpu", "idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "gpu", b"gpu", "idempotency", b"idempotency", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__gpu: _TypeAlias = _typing.Literal["gpu"]  # noqa: Y015
+    _WhichOneofArgType__gpu: _TypeAlias = _typing.Literal["_gpu", b"_gpu"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu) -> _WhichOneofReturnType__gpu | None: ...
 
 Global___UncordonRequest: _TypeAlias = UncordonRequest  # noqa: Y015
 
@@ -1221,6 +1267,7 @@ class NodeChangeResponse(_message.Message):
     MOVING_COUNT_FIELD_NUMBER: _builtins.int
     STAYING_COUNT_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     moving_count: _builtins.int
@@ -1232,6 +1279,10 @@ class NodeChangeResponse(_message.Message):
     """For Drain, the number of allocations on the node that have no replacement."""
     reservation_id: _builtins.int
     """For Drain with a duration, the ID of the maintenance window."""
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For Uncordon, what still keeps work from the node or the GPU, or still uses the GPU."""
+
     def __init__(
         self,
         *,
@@ -1239,10 +1290,11 @@ class NodeChangeResponse(_message.Message):
         moving_count: _builtins.int = ...,
         staying_count: _builtins.int = ...,
         reservation_id: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "moving_count", b"moving_count", "reservation_id", b"reservation_id", "staying_count", b"staying_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "moving_count", b"moving_count", "notes", b"notes", "reservation_id", b"reservation_id", "staying_count", b"staying_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1313,6 +1365,7 @@ class NodeColumns(_message.Message):
         CAPACITY_FIELD_NUMBER: _builtins.int
         USED_FIELD_NUMBER: _builtins.int
         RESERVED_FIELD_NUMBER: _builtins.int
+        OUT_OF_SERVICE_FIELD_NUMBER: _builtins.int
         kind: _builtins.str
         @_builtins.property
         def capacity(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -1320,6 +1373,10 @@ class NodeColumns(_message.Message):
         def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
         @_builtins.property
         def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        @_builtins.property
+        def out_of_service(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+            """As in Node. Empty if it is 0 in every row."""
+
         def __init__(
             self,
             *,
@@ -1327,10 +1384,11 @@ class NodeColumns(_message.Message):
             capacity: _abc.Iterable[_builtins.int] | None = ...,
             used: _abc.Iterable[_builtins.int] | None = ...,
             reserved: _abc.Iterable[_builtins.int] | None = ...,
+            out_of_service: _abc.Iterable[_builtins.int] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "kind", b"kind", "reserved", b"reserved", "used", b"used"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "kind", b"kind", "out_of_service", b"out_of_service", "reserved", b"reserved", "used", b"used"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1341,6 +1399,7 @@ class NodeColumns(_message.Message):
     ALLOCATIONS_COUNT_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
     GPUS_FIELD_NUMBER: _builtins.int
+    OUT_OF_SERVICE_COUNT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1361,6 +1420,10 @@ class NodeColumns(_message.Message):
     def gpus(self) -> _containers.RepeatedCompositeFieldContainer[Global___GpuTotal]:
         """The totals of this page's GPUs by pool and model."""
 
+    @_builtins.property
+    def out_of_service_count(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The number of cordoned or withheld GPUs. Empty if it is 0 in every row."""
+
     def __init__(
         self,
         *,
@@ -1371,10 +1434,11 @@ class NodeColumns(_message.Message):
         allocations_count: _abc.Iterable[_builtins.int] | None = ...,
         kinds: _abc.Iterable[Global___NodeColumns.Kind] | None = ...,
         gpus: _abc.Iterable[Global___GpuTotal] | None = ...,
+        out_of_service_count: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "gpus", b"gpus", "kinds", b"kinds", "node_id", b"node_id", "pool", b"pool", "provider", b"provider", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "gpus", b"gpus", "kinds", b"kinds", "node_id", b"node_id", "out_of_service_count", b"out_of_service_count", "pool", b"pool", "provider", b"provider", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1382,7 +1446,9 @@ Global___NodeColumns: _TypeAlias = NodeColumns  # noqa: Y015
 
 @_typing.final
 class GpuTotal(_message.Message):
-    """The number of GPUs of one model in one pool. Each counts in the first field that applies to it."""
+    """The number of GPUs of one model in one pool. A cordoned or withheld one is out of service. Any
+    other counts in the first field that applies to it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1399,7 +1465,7 @@ class GpuTotal(_message.Message):
     reserved: _builtins.int
     """Held by an open reservation in whole or in part."""
     out_of_service: _builtins.int
-    """On a cordoned, draining or lost node."""
+    """Cordoned or withheld, or on a cordoned, draining or lost node."""
     free: _builtins.int
     def __init__(
         self,

@@ -103,15 +103,16 @@ class FleetServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Cordon(self, request, context):
-        """Stops new grants on a node. Existing allocations are unaffected.
+        """Stops new grants on a node, or on one of its GPUs. Existing allocations are unaffected.
+        Reservations leave a cordoned GPU, or are at risk.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Uncordon(self, request, context):
-        """Resumes grants on a node, and ends any drain or open maintenance window. On a node that is
-        ready, it returns the withheld GPUs to service.
+        """Resumes grants on a node, and ends any drain or open maintenance window. With `gpu`, it
+        instead returns that cordoned or withheld GPU to service, even if it is still in use.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -47,10 +47,12 @@ class FleetStub:
     must register again.
     """
     Cordon: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.CordonRequest, _fleet_pb2.NodeChangeResponse]
-    """Stops new grants on a node. Existing allocations are unaffected."""
+    """Stops new grants on a node, or on one of its GPUs. Existing allocations are unaffected.
+    Reservations leave a cordoned GPU, or are at risk.
+    """
     Uncordon: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.UncordonRequest, _fleet_pb2.NodeChangeResponse]
-    """Resumes grants on a node, and ends any drain or open maintenance window. On a node that is
-    ready, it returns the withheld GPUs to service.
+    """Resumes grants on a node, and ends any drain or open maintenance window. With `gpu`, it
+    instead returns that cordoned or withheld GPU to service, even if it is still in use.
     """
     Drain: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.DrainRequest, _fleet_pb2.NodeChangeResponse]
     """Cordons a node and migrates its allocations elsewhere. Allocations that fit on another node are
@@ -94,10 +96,12 @@ class FleetAsyncStub(FleetStub):
     must register again.
     """
     Cordon: _aio.UnaryUnaryMultiCallable[_fleet_pb2.CordonRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
-    """Stops new grants on a node. Existing allocations are unaffected."""
+    """Stops new grants on a node, or on one of its GPUs. Existing allocations are unaffected.
+    Reservations leave a cordoned GPU, or are at risk.
+    """
     Uncordon: _aio.UnaryUnaryMultiCallable[_fleet_pb2.UncordonRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
-    """Resumes grants on a node, and ends any drain or open maintenance window. On a node that is
-    ready, it returns the withheld GPUs to service.
+    """Resumes grants on a node, and ends any drain or open maintenance window. With `gpu`, it
+    instead returns that cordoned or withheld GPU to service, even if it is still in use.
     """
     Drain: _aio.UnaryUnaryMultiCallable[_fleet_pb2.DrainRequest, _fleet_pb2.NodeChangeResponse]  # type: ignore[assignment]
     """Cordons a node and migrates its allocations elsewhere. Allocations that fit on another node are
@@ -156,7 +160,9 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
         request: _fleet_pb2.CordonRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.NodeChangeResponse, _abc.Awaitable[_fleet_pb2.NodeChangeResponse]]:
-        """Stops new grants on a node. Existing allocations are unaffected."""
+        """Stops new grants on a node, or on one of its GPUs. Existing allocations are unaffected.
+        Reservations leave a cordoned GPU, or are at risk.
+        """
 
     @_abc_1.abstractmethod
     def Uncordon(
@@ -164,8 +170,8 @@ class FleetServicer(metaclass=_abc_1.ABCMeta):
         request: _fleet_pb2.UncordonRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.NodeChangeResponse, _abc.Awaitable[_fleet_pb2.NodeChangeResponse]]:
-        """Resumes grants on a node, and ends any drain or open maintenance window. On a node that is
-        ready, it returns the withheld GPUs to service.
+        """Resumes grants on a node, and ends any drain or open maintenance window. With `gpu`, it
+        instead returns that cordoned or withheld GPU to service, even if it is still in use.
         """
 
     @_abc_1.abstractmethod

@@ -131,6 +131,7 @@ class KindUtilization(_message.Message):
     SCALE_FIELD_NUMBER: _builtins.int
     MEASURED_FIELD_NUMBER: _builtins.int
     MEASURED_CAPACITY_FIELD_NUMBER: _builtins.int
+    OUT_OF_SERVICE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     capacity: _builtins.int
     """The capacity of all nodes and providers that are not lost."""
@@ -139,13 +140,17 @@ class KindUtilization(_message.Message):
     reserved: _builtins.int
     """The amount held by open reservations and not yet drawn."""
     available: _builtins.int
-    """The capacity minus the used and reserved amounts, over ready nodes and providers."""
+    """The capacity minus the used, reserved and out-of-service amounts, over ready nodes and providers."""
     scale: _builtins.int
     """The number of canonical units per whole unit."""
     measured: _builtins.int
     """The usage measured by the nodes that report this kind, including use outside raftalloc."""
     measured_capacity: _builtins.int
     """The capacity of the nodes that report this kind, or 0 if none do."""
+    out_of_service: _builtins.int
+    """The amount that is withheld, or is free on a cordoned GPU or a node or provider that is not
+    ready.
+    """
     def __init__(
         self,
         *,
@@ -157,10 +162,11 @@ class KindUtilization(_message.Message):
         scale: _builtins.int = ...,
         measured: _builtins.int = ...,
         measured_capacity: _builtins.int = ...,
+        out_of_service: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available", b"available", "capacity", b"capacity", "kind", b"kind", "measured", b"measured", "measured_capacity", b"measured_capacity", "reserved", b"reserved", "scale", b"scale", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["available", b"available", "capacity", b"capacity", "kind", b"kind", "measured", b"measured", "measured_capacity", b"measured_capacity", "out_of_service", b"out_of_service", "reserved", b"reserved", "scale", b"scale", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

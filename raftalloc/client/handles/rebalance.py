@@ -115,7 +115,8 @@ class _Fleet:
     pools: dict[str, str] = field(default_factory=dict)
 
     def add(self, node: fleet_pb2.Node) -> None:
-        used = {k: node.used.get(k, 0) + node.reserved.get(k, 0) for k in node.capacity}
+        taken = node.used, node.reserved, node.out_of_service
+        used = {kind: sum(each.get(kind, 0) for each in taken) for kind in node.capacity}
         self.capacity[node.node_id] = dict(node.capacity)
         self.used[node.node_id], self.peak_used[node.node_id] = used, dict(used)
         self.pools[node.node_id] = node.attributes.get(POOL_ATTRIBUTE, "")

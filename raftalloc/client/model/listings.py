@@ -23,6 +23,7 @@ class Node:
         reserved: The amounts that reservations hold.
         attributes: The attributes that constraints match.
         gpus: Its cards.
+        out_of_service: The unallocated amounts on cordoned or withheld GPUs.
     """
 
     node_id: str
@@ -33,6 +34,7 @@ class Node:
     reserved: dict[str, int | float]
     attributes: dict[str, str]
     gpus: tuple[GpuCard, ...]
+    out_of_service: dict[str, int | float]
 
     @classmethod
     def of(cls, message: fleet_pb2.Node) -> Node:
@@ -46,6 +48,7 @@ class Node:
             reserved=vector_to_whole_units(message.reserved),
             attributes=dict(message.attributes),
             gpus=list_cards(message),
+            out_of_service=vector_to_whole_units(message.out_of_service),
         )
 
 

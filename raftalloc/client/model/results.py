@@ -250,6 +250,8 @@ class KindUtilization:
         unit: Unit name, such as "cores".
         measured: Fraction actually in use, by any process, on nodes that report their load; None if
             no node does.
+        out_of_service: Unallocated amount on cordoned or withheld GPUs, and on nodes that are not
+            ready.
     """
 
     capacity: int | float
@@ -259,6 +261,7 @@ class KindUtilization:
     utilization: float
     unit: str
     measured: float | None = None
+    out_of_service: int | float = 0
 
     @property
     def percent(self) -> float:
@@ -423,4 +426,5 @@ def _utilization_from_proto(kind: usage_pb2.KindUtilization) -> KindUtilization:
         utilization=kind.used / kind.capacity if kind.capacity else 0.0,
         unit=display_unit(name),
         measured=kind.measured / kind.measured_capacity if kind.measured_capacity else None,
+        out_of_service=to_whole_units(name, kind.out_of_service),
     )

@@ -724,7 +724,9 @@ class FleetService(Service):
         *,
         timeout: float | None = None,
     ) -> fleet_pb2.NodeChangeResponse:
-        """Stops new grants on a node. Existing allocations are unaffected."""
+        """Stops new grants on a node, or on one of its GPUs. Existing allocations are unaffected.
+        Reservations leave a cordoned GPU, or are at risk.
+        """
         return await self._caller.write(
             self._method("Cordon"),
             request,
@@ -738,8 +740,8 @@ class FleetService(Service):
         *,
         timeout: float | None = None,
     ) -> fleet_pb2.NodeChangeResponse:
-        """Resumes grants on a node, and ends any drain or open maintenance window. On a node that is
-        ready, it returns the withheld GPUs to service.
+        """Resumes grants on a node, and ends any drain or open maintenance window. With `gpu`, it
+        instead returns that cordoned or withheld GPU to service, even if it is still in use.
         """
         return await self._caller.write(
             self._method("Uncordon"),

@@ -13,7 +13,7 @@ from raftalloc.core.model import events, rejections
 from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.cluster import recovery
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.fleet import card_cordons, pools
 from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quotas import adjustments, quota_spec
 from raftalloc.core.model.scheduling.blockers import hide_foreign_pool
@@ -28,6 +28,8 @@ _SHARED: Final = (
     recovery.SchedulingResumed,
 )
 _NODE_EVENTS: Final = (
+    card_cordons.CardCordoned,
+    card_cordons.CardUncordoned,
     events.NodeContactChanged,
     events.NodeMeasured,
     events.NodeRegistered,

@@ -52,6 +52,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
     WorkloadSet,
 )
+from raftalloc.core.model.fleet.card_cordons import CardCordoned
 from raftalloc.core.model.fleet.cards import CardsWatched
 from raftalloc.core.model.fleet.drains import DrainTried
 from raftalloc.core.model.fleet.pools import PoolEviction, PoolNodeChanged, PoolSet
@@ -78,6 +79,7 @@ LAYOUTS = {
         BudgetDelegated,
         CallsBilled,
         CapacityAwaited,
+        CardCordoned,
         CardsWatched,
         DrainTried,
         EndedRecord,
@@ -200,6 +202,9 @@ def _capture_sections(
         sections["card_watches"] = _encode_records(
             CardsWatched, _sorted_by_row(fleet.card_watches), strings
         )
+    if fleet.card_cordons:
+        cordons = [each for node in _sorted_by_row(fleet.card_cordons) for each in node.records]
+        sections["card_cordons"] = _encode_records(CardCordoned, cordons, strings)
     if fleet.throttled:
         sections["throttled_nodes"] = _encode_records(
             NodeThrottled, _sorted_by_row(fleet.throttled), strings

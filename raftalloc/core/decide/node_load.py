@@ -53,7 +53,7 @@ def used_from_outside(state: State, row: int, busy_devices: int) -> int:
     if not (busy_devices and state.rules.busy_devices):
         return 0
     fleet = state.fleet
-    unallocated = np.flatnonzero(fleet.model_mask(())[row] & (fleet.device_used[row] == 0))
+    unallocated = np.flatnonzero(fleet.installed_mask(())[row] & (fleet.device_used[row] == 0))
     withheld = pack_devices(card.device for card in fleet.withheld_cards(row))
     return busy_devices & pack_devices(unallocated.tolist()) & ~withheld
 

@@ -202,7 +202,8 @@ def change_node_state(
         case Cordon():
             yield from _set_state(state, row, CORDONED)
         case Uncordon():
-            if current == READY:  # The end of a drain must not hand out the cards that it took.
+            # The end of a drain must not hand out the cards that it took.
+            if current == READY and not state.rules.named_card_returns:
                 yield from return_cards(state, row)
             for window in state.reservations.maintenance_on(command.node_id):
                 if window.open:

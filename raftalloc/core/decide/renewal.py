@@ -170,6 +170,9 @@ def _check_extension_capacity(
     allocations = state.allocations
     reserved = reserved_columns(state, row)
     own_devices = [] if GPU_COLUMN in reserved else allocations.devices(row)
+    # A cordoned GPU has no units left, but no reservation needs it.
+    cordoned = state.fleet.cordoned_devices(allocations.get(row, "node"))
+    own_devices = [device for device in own_devices if device not in cordoned]
     for kind, amount, supplier in state.supplied_parts(row):
         if kind in reserved:
             continue

@@ -67,7 +67,7 @@ def _units(state: State, agent: WaitingAgent) -> Iterator[Units]:
 def _places(state: State, want: Want) -> Mask:
     fleet = state.fleet
     if want.kind == GPU_COLUMN:
-        return fleet.model_mask(want.names)
+        return fleet.installed_mask(want.names)
     places = fleet.constraint_mask(want.constraints)
     is_named = np.zeros(len(places), np.bool_)
     is_named[[row for row in map(fleet.row, want.names) if row >= 0]] = True

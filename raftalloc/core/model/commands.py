@@ -313,16 +313,18 @@ class MergeNode:
 
 @dataclass(frozen=True, slots=True)
 class Cordon:
-    """Stop placing new allocations on a node."""
+    """Stop placing new allocations on a node, or on the GPU whose number in nvidia-smi is `card`."""
 
     node_id: str
+    card: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Uncordon:
-    """Make a node schedulable again, cancelling any drain."""
+    """Make a node schedulable again, cancelling any drain. With `card`, return only that GPU."""
 
     node_id: str
+    card: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -192,6 +192,8 @@ class Node:
     busy_devices: tuple[int, ...] = ()
     maintenance: tuple[tuple[int, int, int, bool], ...] = ()
     withheld: tuple[WithheldCard, ...] = ()
+    cordoned_devices: tuple[int, ...] = ()
+    out_of_service: Vector = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,8 +341,9 @@ class Reservation:
 class KindUse:
     """Fleet totals for one kind.
 
-    `available` counts only ready nodes and providers. `measured` and `measured_capacity` are the
-    usage and capacity of the nodes that report load for this kind.
+    `available` counts only ready nodes and providers. What is free on the others is `out_of_service`,
+    as are cordoned and withheld GPUs. `measured` and `measured_capacity` are the usage and capacity
+    of the nodes that report load for this kind.
     """
 
     kind: str
@@ -350,6 +353,7 @@ class KindUse:
     available: int
     measured: int = 0
     measured_capacity: int = 0
+    out_of_service: int = 0
 
 
 @dataclass(frozen=True, slots=True)

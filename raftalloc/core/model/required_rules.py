@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, PricesSet, SetPrices
 from raftalloc.core.model.accounting.price_history import effective_times
-from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.commands import Allocate, Cordon, Uncordon
 from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
 
@@ -28,6 +28,8 @@ ADDED_FIELDS: Final[dict[type[Command], tuple[str, ...]]] = {
         "earlier_zones",
     ),
     ReportCards: ("cards.processes", "cards.is_working"),
+    Cordon: ("card",),
+    Uncordon: ("card",),
 }
 """Paths of the fields added to older commands. A field left at its default is not written to the log."""
 _PREVIOUS_DATES_MAX: Final = 100

@@ -22,7 +22,7 @@ def matching_sizes(state: State, demand: Demand) -> list[int]:
         fleet = state.fleet
         work.spend(50 + len(fleet.ids) // 10)
         is_matching = (
-            fleet.model_mask(*demand.requested_cards) & matching_nodes(state, demand)[:, None]
+            fleet.installed_mask(*demand.requested_cards) & matching_nodes(state, demand)[:, None]
         )
         sizes = np.unique(fleet.device_mib[is_matching]).tolist()
         for pool in matching_templates(state, demand):

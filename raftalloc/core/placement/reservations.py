@@ -121,14 +121,14 @@ def returning_nodes(state: State, demand: Demand) -> Mask:
 def suits_whole(state: State, demand: Demand) -> Mask:
     """Return a `(rows,)` mask of the rows that can be reserved whole.
 
-    All GPUs of a node must match. If the demand names models, it must have some.
+    All GPUs of a node must match, and none may be cordoned. If the demand names models, it must have some.
     """
     fleet = state.fleet
     # A row without any capacity has nothing to reserve.
     mask: Mask = fleet.matrix.capacity.max(axis=1, initial=0) > 0
-    if any(demand.cards):
+    if any(demand.cards) or fleet.card_cordons:
         matching = fleet.model_mask(*demand.cards)
-        installed = fleet.model_mask(())  # No models means any model.
+        installed = fleet.installed_mask(())  # No models means any model.
         mask &= (matching == installed).all(axis=1)
         if demand.models:
             mask &= matching.any(axis=1)

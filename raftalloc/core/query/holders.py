@@ -111,8 +111,8 @@ def find_shortage(
 def counted_cards(state: State, demand: Demand, rows: Column) -> Cards:
     """Return the cards that a demand accepts, without sizes if those exclude no card of these nodes."""
     fleet = state.fleet
-    accepted = fleet.model_mask(*demand.requested_cards)[rows]
-    has_others = (accepted != fleet.model_mask(demand.models)[rows]).any()
+    accepted = fleet.installed_mask(*demand.requested_cards)[rows]
+    has_others = (accepted != fleet.installed_mask(demand.models)[rows]).any()
     return demand.requested_cards if has_others else (demand.models, (), ())
 
 
@@ -128,7 +128,7 @@ def fleet_shortage(state: State, queued: Queued, kind: str) -> Shortage:
         return Shortage(kind)
     nodes = matching_nodes(state, demand)
     if demand.gpu:
-        nodes &= state.fleet.model_mask(*demand.cards).any(axis=1)
+        nodes &= state.fleet.installed_mask(*demand.cards).any(axis=1)
     cards = counted_cards(state, demand, np.flatnonzero(nodes)) if kind == GPU else _ANY_CARD
     if nodes.sum() == state.fleet.node_count:
         return Shortage(kind, cards=cards)
@@ -324,7 +324,7 @@ def _amounts(state: State, shortage: Shortage) -> Column:
         amounts += columns["amounts"][used, position] * counts
     if any(shortage.cards):
         rows = np.flatnonzero(amounts)
-        is_model = state.fleet.model_mask(*shortage.cards)[columns["node"][rows]]
+        is_model = state.fleet.installed_mask(*shortage.cards)[columns["node"][rows]]
         is_held = (columns["devices"][rows][:, None] >> np.arange(is_model.shape[1])) & 1
         amounts[rows] = (is_held * is_model).sum(axis=1) * columns["device_amount"][rows]
     return amounts

@@ -139,7 +139,7 @@ def _with_capacity(
     else:
         rows = np.flatnonzero(eligible_nodes(state, demand))
     if rejection.subject == GPU and demand.size_constraints:
-        cards = state.fleet.model_mask(*demand.requested_cards)[rows]
+        cards = state.fleet.installed_mask(*demand.requested_cards)[rows]
         return replace(rejection, capacity=int(cards.sum()) * DEVICE_UNITS)
     return replace(rejection, capacity=exact_sum(state.fleet.matrix.capacity[:, column].take(rows)))
 

@@ -83,7 +83,7 @@ def model_restrictions(
     members = fleet.constraint_mask((Constraint(CLUSTER_ATTRIBUTE, IN, (cluster,)),))
     for column in limited:
         if models := state.covered_models(column):
-            nodes = np.flatnonzero(members & fleet.model_mask(models).any(axis=1))
+            nodes = np.flatnonzero(members & fleet.installed_mask(models).any(axis=1))
             ids = columns["id"][rows[kinds == column]].tolist()
             yield state.kinds.names[column], [fleet.ids[row] for row in nodes.tolist()], ids
 

@@ -41,7 +41,7 @@ class Usage(NamedTuple):
     used: int
     capacity: int
     reserved: int = 0
-    withheld: int = 0
+    out_of_service: int = 0
 
 
 class Waiters(NamedTuple):
@@ -240,7 +240,7 @@ def _nodes(
         is_usable &= fleet.matrix.capacity[:, column] > 0
     cards = demand.models, ((card_mib, CARD_MIB_MAX) if card_mib else ()), demand.size_constraints
     if demand.gpu:
-        is_usable &= fleet.model_mask(*cards).any(axis=1)
+        is_usable &= fleet.installed_mask(*cards).any(axis=1)
     rows = np.flatnonzero(is_usable)
     if not len(rows):
         return
@@ -266,12 +266,14 @@ def _supply_usage(state: State, shortage: Shortage) -> Usage:
     rows = shortage.supplier_rows
     column = state.kinds.column(shortage.kind)
     capacity = fleet.matrix.capacity[rows, column]
-    free = fleet.matrix.free[rows, column]
+    reserved, closed, free = fleet.unallocated_amounts(rows, column)
     if any(shortage.cards):
-        is_model = fleet.model_mask(*shortage.cards)[rows]
-        capacity = is_model.sum(axis=1) * DEVICE_UNITS
-        free = (fleet.device_free[rows] * is_model).sum(axis=1)
+        capacity = fleet.installed_mask(*shortage.cards)[rows].sum(axis=1) * DEVICE_UNITS
+        free = (fleet.device_free[rows] * fleet.model_mask(*shortage.cards)[rows]).sum(axis=1)
     taken = capacity - free
-    held = np.minimum(fleet.matrix.held[rows, column], taken)
-    withheld = np.minimum(fleet.withheld_amounts(rows, column), held)
-    return Usage(*map(exact_sum, (taken - held, capacity, held - withheld, withheld)))
+    unallocated = np.minimum(reserved + closed, taken)
+    if any(shortage.cards) and fleet.card_cordons:  # The cordoned cards may be of other models.
+        used = (fleet.device_used[rows] * fleet.installed_mask(*shortage.cards)[rows]).sum(axis=1)
+        unallocated = np.clip(taken - used, 0, unallocated)
+    closed = np.minimum(closed, unallocated)
+    return Usage(*map(exact_sum, (taken - unallocated, capacity, unallocated - closed, closed)))

@@ -136,7 +136,7 @@ def _model_columns(state: State, rows: Column) -> list[tuple[Column, Column, Col
     found = []
     for column in work.counted(state.kinds.models, 20 + len(placed) // 10):
         if models := state.covered_models(column):
-            is_covered = state.fleet.model_mask(models)[columns["node"][placed]]
+            is_covered = state.fleet.installed_mask(models)[columns["node"][placed]]
             amounts = (is_held * is_covered).sum(axis=1) * columns["device_amount"][placed]
             owners = placed[amounts > 0]
             found.append((owners, np.full(len(owners), column), amounts[amounts > 0]))

@@ -101,10 +101,10 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
             numbers = (("size.memory", mib), ("card.memory", largest))
             return Rejection(rejections.UNSATISFIABLE, "resources.gpu", "gpu", numbers)
     if demand.gpu:
-        # The free units of each GPU on an idle fleet. `model_mask(())` marks every installed GPU.
-        empty = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
+        # The free units of each GPU on an idle fleet.
+        empty = np.where(fleet.installed_mask(()), DEVICE_UNITS, 0)
         available = max_gpu_available(
-            empty[matching], fleet.model_mask(*demand.cards)[matching], demand.gpu
+            empty[matching], fleet.installed_mask(*demand.cards)[matching], demand.gpu
         )
         if available < demand.gpu and demand.size_constraints and not demand.models:
             column = state.kinds.column(GPU)

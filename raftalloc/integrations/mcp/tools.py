@@ -369,8 +369,9 @@ def _state(ticket: _Ticket) -> Result:
 def _capacity(node: fleet_pb2.Node) -> Result:
     """Describe the free and total amounts of a node or provider."""
     is_ready = node.state == fleet_pb2.Node.STATE_READY
+    taken = node.used, node.reserved, node.out_of_service
     free = {
-        kind: max(0, total - node.used.get(kind, 0) - node.reserved.get(kind, 0)) if is_ready else 0
+        kind: max(0, total - sum(each.get(kind, 0) for each in taken)) if is_ready else 0
         for kind, total in node.capacity.items()
     }
     result: Result = {

@@ -39,13 +39,17 @@ def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodes
         used = matrix.used[selection, column]
         if capacity.any() or used.any():
             work.spend(len(page) // 4)
-            reserved = matrix.held[selection, column]
+            reserved, closed, _ = fleet.unallocated_amounts(selection, column)
             columns.kinds.add(
                 kind=kind,
                 capacity=capacity.tolist(),
                 used=used.tolist(),
                 reserved=reserved.tolist(),
+                out_of_service=closed.tolist() if closed.any() else (),
             )
+    if fleet.card_watches or fleet.card_cordons:
+        counts = [len(fleet.closed_devices(row)) for row in work.counted(page, 1)]
+        columns.out_of_service_count.extend(counts if any(counts) else ())
     columns.gpus.extend(_count_gpus(state, page))
     return response
 
@@ -65,20 +69,21 @@ def _count_gpus(state: State, rows: list[int]) -> Iterable[fleet_pb2.GpuTotal]:
     for (pool, models, is_ready), group_rows in work.counted(rows_by_group.items(), 50):
         # Shape (nodes, devices). A GPU that is partly used counts as allocated, not as reserved.
         is_used = fleet.device_used[group_rows] > 0
-        is_withheld = np.zeros_like(is_used)
-        for position, row in enumerate(group_rows if fleet.card_watches else ()):
-            for card in fleet.withheld_cards(row):
-                is_withheld[position, card.device] = not is_used[position, card.device]
-        is_reserved = ~(is_used | is_withheld) & (fleet.device_held[group_rows] > 0)
-        withheld = is_withheld.sum(axis=0).tolist()
+        is_closed = np.zeros_like(is_used)
+        for position, row in enumerate(group_rows):
+            if row in fleet.card_cordons or fleet.withheld_cards(row):
+                is_closed[position, fleet.closed_devices(row)] = True
+        is_used &= ~is_closed
+        is_reserved = ~(is_used | is_closed) & (fleet.device_held[group_rows] > 0)
+        closed = is_closed.sum(axis=0).tolist()
         allocated = is_used.sum(axis=0).tolist()
         reserved = is_reserved.sum(axis=0).tolist()
         for device, model in enumerate(models):
             total = totals.setdefault((pool, model), fleet_pb2.GpuTotal(pool=pool, model=model))
             total.allocated += allocated[device]
             total.reserved += reserved[device]
-            total.out_of_service += withheld[device]
-            idle = len(group_rows) - allocated[device] - reserved[device] - withheld[device]
+            total.out_of_service += closed[device]
+            idle = len(group_rows) - allocated[device] - reserved[device] - closed[device]
             if is_ready:
                 total.free += idle
             else:

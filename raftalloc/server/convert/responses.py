@@ -286,6 +286,8 @@ def _devices_to_proto(record: records.Node, *, with_processes: bool) -> list[fle
         fleet_pb2.Device(model=model, used=used, busy=number in record.busy_devices)
         for number, (model, used) in enumerate(record.devices)
     ]
+    for number in record.cordoned_devices:
+        devices[number].cordoned = True
     for card in record.withheld:
         devices[card.device].withheld = card.units
         devices[card.device].process = card.process if with_processes else ""
@@ -301,6 +303,7 @@ def node_to_proto(record: records.Node, *, with_processes: bool = False) -> flee
         capacity=dict(record.capacity),
         used=dict(record.used),
         reserved=dict(record.held),
+        out_of_service=dict(record.out_of_service),
         devices=_devices_to_proto(record, with_processes=with_processes),
         attributes=dict(record.attributes),
         static=record.static,
@@ -333,6 +336,7 @@ def kind_use_to_proto(use: records.KindUse) -> usage_pb2.KindUtilization:
         scale=unit_scale(use.kind),
         measured=use.measured,
         measured_capacity=use.measured_capacity,
+        out_of_service=use.out_of_service,
     )
 
 

@@ -23,6 +23,8 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.core.model import commands
 from raftalloc.core.query import views
+from raftalloc.core.query.card_cordons import notes_after_uncordon
+from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import (
     access,
@@ -73,19 +75,29 @@ def _terminate_response(
     return allocator_pb2.TerminateResponse(index=outcome.index, deadline_ms=deadline_ms)
 
 
+def _card(request: fleet_pb2.CordonRequest | fleet_pb2.UncordonRequest) -> str:
+    if not request.HasField("gpu"):
+        return ""
+    if not request.gpu:  # As from an unset shell variable, which must not close the whole node.
+        remedy = "use a number from the CARD column of `raftalloc node show`"
+        raise InvalidRequest("gpu", "is empty", remedy)
+    return validation.required_name("gpu", request.gpu)
+
+
 def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
-    return commands.Cordon(validation.required_name("node_id", request.node_id))
+    return commands.Cordon(validation.required_name("node_id", request.node_id), _card(request))
 
 
 def _uncordon(request: fleet_pb2.UncordonRequest) -> commands.Uncordon:
-    return commands.Uncordon(validation.required_name("node_id", request.node_id))
+    return commands.Uncordon(validation.required_name("node_id", request.node_id), _card(request))
 
 
 def _uncordon_response(
     request: fleet_pb2.UncordonRequest, outcome: Outcome, state: State
 ) -> fleet_pb2.NodeChangeResponse:
     moving, _ = views.migration_counts(state, request.node_id)
-    return fleet_pb2.NodeChangeResponse(index=outcome.index, moving_count=moving)
+    notes = notes_after_uncordon(state, request.node_id, request.gpu, outcome.count)
+    return fleet_pb2.NodeChangeResponse(index=outcome.index, moving_count=moving, notes=notes)
 
 
 def _drain_response(

@@ -125,7 +125,7 @@ def _to_proto(
             own = shortage._replace(agent_id=requester)
             line.holders.CopyFrom(scan_holders(state, own, requester, view))
     else:
-        numbers = usage.used, usage.capacity, usage.reserved + usage.withheld
+        numbers = usage.used, usage.capacity, usage.reserved
         line.used, line.capacity, line.reserved = (min(each, NUMBER_MAX) for each in numbers)
         amounts = _describe_usage(state, shortage, usage)
         line.holders.CopyFrom(scan_holders(state, shortage, requester, view))
@@ -154,8 +154,8 @@ def _describe_usage(state: State, shortage: Shortage, usage: Usage) -> str:
     text = f"{used} of {_describe_capacity(state, shortage, usage.capacity)} in use"
     if usage.reserved:
         text += f" and {_format_amount(shortage.kind, usage.reserved)} reserved"
-    if usage.withheld:
-        text += f" and {_format_amount(shortage.kind, usage.withheld)} withheld"
+    if usage.out_of_service:
+        text += f" and {_format_amount(shortage.kind, usage.out_of_service)} out of service"
     return text
 
 

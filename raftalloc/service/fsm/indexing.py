@@ -35,6 +35,7 @@ from raftalloc.core.model.events import (
     Resized,
     RulesSwitched,
 )
+from raftalloc.core.model.fleet.card_cordons import CardCordoned, CardUncordoned
 from raftalloc.core.model.fleet.cards import CardsWatched
 from raftalloc.core.model.fleet.pools import NodeMoved, PoolNodeChanged
 
@@ -207,6 +208,8 @@ _NEW_RESERVATIONS: Final = (ReservationMade, ReservationDefined)
 """Indexed like allocations, so that the tenant of an ended reservation can be found."""
 _ZERO_ID: Final = np.zeros(1, np.int64)
 _NODE_EVENTS: Final = (
+    CardCordoned,
+    CardUncordoned,
     CardsWatched,
     NodeContactChanged,
     NodeRegistered,

@@ -167,7 +167,7 @@ def test_operator_returns_a_card():
     harness = watched(oracle=False)
     take_away(harness)
     ask(harness, "new")
-    harness.submit(Uncordon("n"))
+    harness.submit(Uncordon("n", "0"))
     assert holders(harness) == ["new"]
 
 

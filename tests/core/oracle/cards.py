@@ -36,7 +36,9 @@ class Cards:
         if not isinstance(command, ReportCards):
             has_expired = self.watches[event.node_id].until_ms <= self.now_ms
             assert has_expired or isinstance(command, Uncordon), "cards returned without a cause"
-            assert not event.withheld
+            named = command.card if isinstance(command, Uncordon) else ""
+            kept = (card for card in self.withheld(event.node_id) if str(card.device) != named)
+            assert event.withheld == (tuple(kept) if named else ())
             return
         if event.readings:
             self._check_readings(event, command)

@@ -24,6 +24,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.events.preemption import FOR_CLOSED_WINDOW
+from raftalloc.core.model.fleet.card_cordons import CardCordoned, CardUncordoned
 from raftalloc.core.model.fleet.cards import CardsWatched
 from raftalloc.core.model.fleet.drains import DrainTried
 from raftalloc.core.model.scheduling.placement_spec import (
@@ -58,6 +59,8 @@ class Row:
     deadline_ms: int = 0
     silent: bool = False
     """Whether it was lost while cordoned or draining."""
+    cordoned: frozenset[int] = frozenset()
+    """Its cordoned GPUs. The model's nodes have no UUIDs, so a card is its device number."""
 
     @property
     def is_serving(self) -> bool:
@@ -331,7 +334,8 @@ class World(Limits, QueueOrder, NodeLoad, Cards):
         return sum(a for p in active for r, k, a in planned_amounts(p) if (r, k) == (row_id, kind))
 
     def devices_free(self, row_id: str, at_ms: int | None = None) -> list[int]:
-        free = [DEVICE] * len(self.rows[row_id].event.devices)
+        row = self.rows[row_id]
+        free = [0 if each in row.cordoned else DEVICE for each in range(len(row.event.devices))]
         for device, units in self._device_charges(row_id, at_ms):
             if device < len(free):
                 free[device] -= units
@@ -512,6 +516,10 @@ class World(Limits, QueueOrder, NodeLoad, Cards):
                 del self.rows[event.node_id]
                 self.reports.pop(event.node_id, None)
                 self.watches.pop(event.node_id, None)
+            case CardCordoned():
+                self.rows[event.node_id].cordoned |= {int(event.card)}
+            case CardUncordoned():
+                self.rows[event.node_id].cordoned -= {int(event.card)}
             case CardsWatched():
                 self.watches[event.node_id] = event
             case NodeMeasured() | DrainTried():

@@ -54,6 +54,7 @@ def _check_node(state: State, world: World, row_id: str) -> None:
     held = dict(node.held)
     for kind in world.known_kinds():
         free = row.capacity.get(kind, 0) - used.get(kind, 0) - held.get(kind, 0)
+        free -= sum(card.units for card in node.withheld) * (kind == "gpu")
         assert free == world.free(row_id, kind)
 
 

@@ -27,6 +27,7 @@ from raftalloc.core.model.events import (
     NodeMeasured,
 )
 from raftalloc.core.model.fleet import node_assignments, pools
+from raftalloc.core.model.fleet.card_cordons import CardCordoned, CardUncordoned
 from raftalloc.core.model.fleet.cards import (
     CardFill,
     CardProcess,
@@ -273,6 +274,8 @@ COMMANDS: tuple[Command, ...] = (
         "a", "a", "", 2, (("gpu", 1000),), wait_ms=9_000, requeue=True,
         lost_grants=(NamedGrant(7, 3, 8_000),), same_process=True,
     ),
+    commands.Cordon("n1", "2"),
+    commands.Uncordon("n1", "2"),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -493,6 +496,8 @@ EVENTS: tuple[Event, ...] = (
         "n1", 3, 9_000, (WithheldCard(1, 500, 8_000, 9_000, lost=(LostGrant(6, 11, 500, use=CARD_USE, exits_due=2),)),),
         (CardReading(1, 8_500, (CardProcess(7, 830),)),), (CARD_USE,),
     ),
+    CardCordoned("n1", "2", "GPU-a"),
+    CardUncordoned("n1", "2", "GPU-a"),
 )  # fmt: skip
 
 

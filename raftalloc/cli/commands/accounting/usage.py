@@ -433,6 +433,7 @@ def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 0) -> 
             min(_BAR_WIDTH, output.terminal_width() // 8) if output.is_brief() else _BAR_WIDTH
         )
     measured = any(kind.measured_capacity for kind in response.kinds)
+    is_closed = any(kind.out_of_service for kind in response.kinds)
     rows = [
         (
             kind.kind,
@@ -440,6 +441,7 @@ def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 0) -> 
             f"{100 * kind.used / kind.capacity:.1f} %" if kind.capacity else "-",
             output.format_rounded(kind.kind, kind.used),
             output.format_rounded(kind.kind, kind.reserved),
+            *((output.format_rounded(kind.kind, kind.out_of_service),) if is_closed else ()),
             output.format_rounded(kind.kind, kind.available),
             output.format_rounded(kind.kind, kind.capacity),
             display_unit(kind.kind),
@@ -447,14 +449,15 @@ def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 0) -> 
         )
         for kind in response.kinds
     ]
-    columns = ("KIND", "", "SHARE#", "USED#", "RESERVED#", "AVAILABLE#", "CAPACITY#", "UNIT")
+    taken = ("USED#", "RESERVED#", *(("OUT OF SERVICE#",) if is_closed else ()))
+    columns = ("KIND", "", "SHARE#", *taken, "AVAILABLE#", "CAPACITY#", "UNIT")
     is_reserved = any(kind.reserved for kind in response.kinds)
     optional = ("RESERVED", "UNIT") if is_reserved else ("UNIT", "RESERVED")
     return output.table(
         "",
         (*columns, "MEASURED#") if measured else columns,
         rows,
-        ("", *optional, "MEASURED", "AVAILABLE"),
+        ("", *optional, "MEASURED", "AVAILABLE", "OUT OF SERVICE"),
     )
 
 

@@ -326,6 +326,8 @@ def format_details(event: events_pb2.Event) -> str:
         parts += [f"(by {detail['principal']})"] if detail["principal"] else []
     if event.type == "NodeContactChanged":
         parts.append("lost" if detail["lost"] else "returned")
+    if event.type in ("CardCordoned", "CardUncordoned"):
+        parts.append(f"card {detail['card']}")
     if event.type == "RulesSwitched":
         parts.append(f"version {detail['version']}")
     if event.type == "NodeStateChanged":

@@ -1,5 +1,6 @@
 """`raftalloc node`: manage the nodes and cluster-wide providers that supply resources."""
 
+import shlex
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -31,6 +32,10 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Manage nodes and cluster-wide providers.")
 
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Node or provider ID.")]
+CardNumber = Annotated[
+    str | None,
+    typer.Option(metavar="CARD", help="Only this GPU, by its CARD number in `node show`."),
+]
 LIST_ROWS = 200
 
 NONE: Final = ["none"]
@@ -245,34 +250,47 @@ def heartbeat(
 
 @app.command("cordon")
 @cluster_command
-def cordon(connection: Connection, node_id: NodeId) -> None:
-    """Mark a node unschedulable, keeping its current allocations."""
-    request = fleet_pb2.CordonRequest(node_id=node_id)
+def cordon(connection: Connection, node_id: NodeId, gpu: CardNumber = None) -> None:
+    """Mark a node or one GPU unschedulable, keeping its current allocations.
+
+    The cordon of a GPU follows the card's UUID, and lasts until `node uncordon
+    --gpu`. Reservations leave the card, or are at risk.
+
+    Examples:
+      # Take a broken card out of service
+      raftalloc node cordon gpu-1 --gpu 2
+    """
+    request = fleet_pb2.CordonRequest(node_id=node_id, gpu=gpu)
     response = connection.call(lambda client: client.fleet.cordon(request))
-    connection.show(response, lambda: _print_change(f"{node_id} is cordoned", response))
+    message = f"GPU {gpu} of {node_id} is out of service" if gpu else f"{node_id} is cordoned"
+    connection.show(response, lambda: _print_change(message, response))
 
 
 @app.command("uncordon")
 @cluster_command
-def uncordon(connection: Connection, node_id: NodeId) -> None:
-    """Mark a node schedulable again.
+def uncordon(connection: Connection, node_id: NodeId, gpu: CardNumber = None) -> None:
+    """Mark a node or one GPU schedulable again.
 
     Also cancels a drain or an open maintenance window. Work that the drain had
     begun to migrate stays, unless its holder finishes the move in time.
 
-    On a node that is ready, returns its withheld GPUs to service, even if they
-    are still full.
+    A cordoned or withheld GPU returns to service only with --gpu, and then even
+    if it is still in use. The node keeps its state.
     """
+    request = fleet_pb2.UncordonRequest(node_id=node_id, gpu=gpu)
     moves: list[tuple[types_pb2.Allocation, types_pb2.Allocation]] = []
 
     async def call(client: Client) -> fleet_pb2.NodeChangeResponse:
-        response = await client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node_id))
-        if response.moving_count:
+        response = await client.fleet.uncordon(request)
+        if response.moving_count and not gpu:
             moves.extend(await list_migrations(client, node_id))
         return response
 
     def print_text() -> None:
-        _print_change(f"{node_id} is ready", response)
+        message = f"GPU {gpu} of {node_id} is in service" if gpu else f"{node_id} is ready"
+        _print_change(message, response)
+        for note in response.notes:
+            output.print_line(f"note: {note}")
         if moves:
             print_migrations(moves, response.moving_count)
 
@@ -354,7 +372,7 @@ def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
             + (",THROTTLED" if node.throttled else ""),
             *((node.attributes.get(POOL_ATTRIBUTE, "-"),) if has_pools else ()),
             str(node.allocations_count),
-            _format_usage(node),
+            _format_usage(node) + _format_closed_cards(node),
             *((output.format_shares(node.measured),) if measured else ()),
             " ".join(sorted({device.model for device in node.devices})),
             *((", ".join(map(format_window, node.maintenance[:1])),) if has_windows else ()),
@@ -375,6 +393,11 @@ def _format_usage(node: fleet_pb2.Node) -> str:
     )
 
 
+def _format_closed_cards(node: fleet_pb2.Node) -> str:
+    count = sum(1 for device in node.devices if device.cordoned or device.withheld)
+    return f" ({output.pluralize(count, 'GPU')} out of service)" if count else ""
+
+
 def format_measured(node: fleet_pb2.Node, kind: str) -> str:
     """Format the node's reported utilization, which includes load outside any allocation."""
     return f"{node.measured[kind] / 10:g} %" if kind in node.measured else "-"
@@ -391,18 +414,21 @@ def _print_node(node: fleet_pb2.Node) -> None:
     for window in node.maintenance:
         output.print_line(f"maintenance {window.reservation_id}: {format_window(window)}")
     output.print_line(f"{output.pluralize(node.allocations_count, 'allocation')} live")
+    closed = node.out_of_service
     rows = [
         (
             kind,
             output.format_rounded(kind, node.used.get(kind, 0)),
             output.format_rounded(kind, node.reserved.get(kind, 0)),
+            *((output.format_rounded(kind, closed.get(kind, 0)),) if closed else ()),
             output.format_rounded(kind, capacity),
             display_unit(kind),
             *((format_measured(node, kind),) if node.measured else ()),
         )
         for kind, capacity in sorted(node.capacity.items())
     ]
-    columns = ("KIND", "USED#", "RESERVED#", "CAPACITY#", "UNIT")
+    closed_column = ("OUT OF SERVICE#",) if closed else ()
+    columns = ("KIND", "USED#", "RESERVED#", *closed_column, "CAPACITY#", "UNIT")
     output.print_table(
         output.table("", (*columns, "MEASURED#") if node.measured else columns, rows, ("UNIT",))
     )
@@ -431,9 +457,14 @@ def _print_devices(node: fleet_pb2.Node) -> None:
     columns = ("DEVICE#", "CARD#", "MODEL", "USED#", "CUDA_VISIBLE_DEVICES")
     output.print_table(output.table("", columns, rows))
     for device, card in zip(node.devices, cards, strict=True):
+        reasons = ["cordoned"] if device.cordoned else []
         if device.withheld:
-            process = device.process or "its former holder"
-            output.print_line(f"card {card.index} is withheld until {process} has left it")
+            reasons.append(f"withheld until {device.process or 'its former holder'} has left it")
+        if reasons:
+            output.print_line(
+                f"card {card.index} is out of service: {', and '.join(reasons)}",
+                note=f"`raftalloc node uncordon {shlex.join((node.node_id, '--gpu', card.index))}` returns it",
+            )
         elif card.busy:
             output.print_line(f"card {card.index} is in use by a process without an allocation")
 

@@ -7,6 +7,7 @@ from raftalloc.api.v1 import types_pb2, usage_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.accounting.usage import usage_table
 from raftalloc.cli.commands.events.main import summarize_event
+from raftalloc.core.model.quantities import GPU
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -195,6 +196,11 @@ def _format_usage(pool: pools_pb2.Pool) -> str:
         + (
             f" ({output.format_rounded(each.kind, each.reserved)} reserved)"
             if each.reserved
+            else ""
+        )
+        + (
+            f" ({output.format_rounded(each.kind, each.out_of_service)} out of service)"
+            if each.out_of_service and each.kind == GPU
             else ""
         )
         for each in pool.kinds

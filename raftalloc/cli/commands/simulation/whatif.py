@@ -34,7 +34,7 @@ from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.events import limit_events
 from raftalloc.cli.commands.events.main import EVENT_LABELS, format_details, summarize_event
 from raftalloc.cli.commands.fleet.maintenance import DrainOptions
-from raftalloc.cli.commands.fleet.node import parse_capacity
+from raftalloc.cli.commands.fleet.node import CardNumber, parse_capacity
 from raftalloc.cli.commands.pool.options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.commands.pool.tables import print_move_effects
 from raftalloc.cli.commands.quota import options
@@ -514,15 +514,15 @@ def register(
 
 
 @_register_step("cordon")
-def cordon(node_id: NodeId) -> Step:
-    """Mark a node unschedulable."""
-    return Step(cordon=fleet_pb2.CordonRequest(node_id=node_id))
+def cordon(node_id: NodeId, gpu: CardNumber = None) -> Step:
+    """Mark a node or one GPU unschedulable."""
+    return Step(cordon=fleet_pb2.CordonRequest(node_id=node_id, gpu=gpu))
 
 
 @_register_step("uncordon")
-def uncordon(node_id: NodeId) -> Step:
-    """Mark a node schedulable."""
-    return Step(uncordon=fleet_pb2.UncordonRequest(node_id=node_id))
+def uncordon(node_id: NodeId, gpu: CardNumber = None) -> Step:
+    """Mark a node or one GPU schedulable."""
+    return Step(uncordon=fleet_pb2.UncordonRequest(node_id=node_id, gpu=gpu))
 
 
 @_register_step("drain")

@@ -115,6 +115,7 @@ from raftalloc.core.model.events.reservations import (
     ReservationOpened,
 )
 from raftalloc.core.model.fleet import pools
+from raftalloc.core.model.fleet.card_cordons import CardCordoned, CardUncordoned
 from raftalloc.core.model.fleet.cards import CardsWatched
 from raftalloc.core.model.fleet.drains import DrainTried
 from raftalloc.core.model.quotas.adjustments import AdjustmentEnded, QuotaAdjusted
@@ -330,6 +331,8 @@ Event = (
     | EarlierSpendingAwaited
     | CalendarSet
     | CardsWatched
+    | CardCordoned
+    | CardUncordoned
 )
 
 

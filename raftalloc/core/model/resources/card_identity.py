@@ -43,3 +43,9 @@ def identify_cards(node: NodeRegistered, devices: Sequence[int] | None = None) -
     uuids = {} if is_overridden else dict(enumerate(read_uuids(attributes)))
     numbers = range(len(node.devices)) if devices is None else devices
     return [CardId(indices.get(each, str(each)), uuids.get(each, "")) for each in numbers]
+
+
+def find_device(node: NodeRegistered, number: str) -> int:
+    """Return the device behind a card's index in nvidia-smi, or -1."""
+    numbers = [card.number for card in identify_cards(node)]
+    return numbers.index(number) if number in numbers else -1

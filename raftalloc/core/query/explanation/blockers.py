@@ -172,8 +172,8 @@ def _with_conditions(state: State, demand: Demand, change: Change) -> Change:
         card_mib = min(demand.spec.card_range, default=0)
         return replace(change, models=demand.models, card_mib=card_mib)
     row = state.fleet.row(change.subject)
-    accepted = state.fleet.model_mask(*demand.requested_cards)[row]
-    if (accepted == state.fleet.model_mask(())[row]).all():
+    accepted = state.fleet.installed_mask(*demand.requested_cards)[row]
+    if (accepted == state.fleet.installed_mask(())[row]).all():
         return change
     sizes = describe_conditions("", demand.size_constraints)
     return replace(change, models=demand.models, conditions=sizes)

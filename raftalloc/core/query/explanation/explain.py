@@ -38,6 +38,7 @@ from raftalloc.core.placement.pools import (
 )
 from raftalloc.core.placement.roles import blocking_role, count_placeable
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
+from raftalloc.core.query.card_cordons import cordon_blockers
 from raftalloc.core.query.conditions import (
     describe_conditions,
     describe_untainted,
@@ -160,6 +161,7 @@ def _explain_with_quota_context(
     if explanation.verdict == MUST_WAIT:
         blockers = explanation.blockers
         blockers += preemption_blockers(state, queued, blockers)
+        blockers += cordon_blockers(state, queued, view)
         explanation = replace(
             explanation, blockers=blockers + withheld_blockers(state, queued, view)
         )
@@ -594,7 +596,7 @@ def shortage_blocker(state: State, demand: Demand, name: str, rows: Column) -> B
     if name == "device":
         models = fleet.model_mask(*demand.cards)
         subject = "|".join(demand.models)
-        if subject and not models.any():
+        if subject and not fleet.installed_mask(*demand.cards).any():
             message = f"no node has a GPU of model {' or '.join(demand.models)}"
             message += " with enough memory" if demand.spec.card_range else ""
             return Blocker(NO_DEVICE, subject, GPU, demand.gpu, 0, message=message)

@@ -168,6 +168,9 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
             return False
+        cordoned = state.fleet.cordoned_devices(row)
+        if cordoned and any(device in cordoned for device in planned.devices.get(node_id, ())):
+            return False
         # A throttled node accepts only critical work. A hold stays, because the load may come from
         # the allocations that it waits for.
         if (

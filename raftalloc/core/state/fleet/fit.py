@@ -39,7 +39,7 @@ class Fit(NamedTuple):
         for column, amount in self.node_parts:
             members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
         if self.gpu:
-            devices = fleet.model_mask(*self.cards)[rows].sum(axis=1)
+            devices = fleet.installed_mask(*self.cards)[rows].sum(axis=1)
             if self.gpu < DEVICE_UNITS:  # A fraction cannot span two devices.
                 members = np.minimum(members, devices * (DEVICE_UNITS // self.gpu))
             else:

@@ -5,6 +5,8 @@ kinds; providers supply their kinds cluster-wide. Rows are reused, so placement 
 `serial`, the permanent order of first registration.
 
 GPUs are tracked in (rows, devices) arrays, with 1000 units per device and none for an absent one.
+A cordoned GPU has none either, and `model_mask` leaves it out. The matrix still counts it, because its
+allocations would otherwise use up the node's other GPUs.
 
 Row masks that many requests share are derived caches. A registration updates its row in those for
 constraints and GPU models, and drops the others. `eligible_mask` combines a node's state with:
@@ -34,6 +36,7 @@ from raftalloc.core.model.events import (
     NodeThrottled,
 )
 from raftalloc.core.model.fleet.attribute_keys import HOSTNAME_KEY, NODE_ID_KEY
+from raftalloc.core.model.fleet.card_cordons import CardCordoned
 from raftalloc.core.model.fleet.cards import CardsWatched, WithheldCard
 from raftalloc.core.model.fleet.drains import DrainTried
 from raftalloc.core.model.fleet.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
@@ -47,6 +50,7 @@ from raftalloc.core.model.resources.card_constraints import (
 from raftalloc.core.model.resources.card_memory import node_gigabytes, suits, to_mib
 from raftalloc.core.model.scheduling.constraints import satisfies
 from raftalloc.core.model.scheduling.placement_spec import Toleration
+from raftalloc.core.state.fleet.card_cordons import CardCordons, match_cordons
 from raftalloc.core.state.fleet.locations import LocationCache
 from raftalloc.core.state.fleet.matrix import Matrix, exact_sum
 from raftalloc.core.state.fleet.node_filters import NodeFilters
@@ -69,6 +73,7 @@ class Fleet:
         filters: Cached node filters, cleared when a node's eligibility may have changed.
         throttled: The event that throttled each row whose measured load is too high.
         card_watches: The valid report of each row's GPUs. Its withheld units count as held.
+        card_cordons: The cordons of each row that has any.
         drains: The latest attempt of each drain that will be retried.
         lost_ms: When each lost row was lost, including cordoned and draining ones. Empty without the
             rule `lost_node_tracking`.
@@ -94,6 +99,7 @@ class Fleet:
         self.load_reports = LoadReports()
         self.throttled: dict[int, NodeThrottled] = {}
         self.card_watches: dict[int, CardsWatched] = {}
+        self.card_cordons: dict[int, CardCordons] = {}
         self.drains: dict[int, DrainTried] = {}
         self.lost_ms: dict[int, int] = {}
         self.ids: list[str] = []
@@ -130,6 +136,7 @@ class Fleet:
         self._providers: list[int] = []
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
         self._model_masks: dict[Cards, Mask] = {}
+        self._uncordoned_masks: dict[Cards, Mask] = {}
         self._eligible_masks: dict[Hashable, Mask] = {}
         self._members: dict[str, dict[int, None]] = {}  # Rows by pool name.
         self._hosts: dict[str, dict[int, None]] = {}  # Rows by host name.
@@ -169,6 +176,31 @@ class Fleet:
             self.card_watches.items() if column == GPU_COLUMN else (), 1
         ):
             amounts[row] = sum(card.units for card in watch.withheld)
+        return amounts[rows]
+
+    def cordoned_devices(self, row: int) -> tuple[int, ...]:
+        cordons = self.card_cordons.get(row)
+        return cordons.devices if cordons else ()
+
+    def closed_devices(self, row: int) -> list[int]:
+        """Return the GPUs that are out of service, because they are cordoned or withheld."""
+        withheld = (card.device for card in self.withheld_cards(row))
+        return sorted(dict.fromkeys((*self.cordoned_devices(row), *withheld)))
+
+    def unallocated_amounts(self, rows: Column, column: int) -> tuple[Column, Column, Column]:
+        """Return the amounts that are reserved, on GPUs out of service, and free, as views show them."""
+        withheld = self.withheld_amounts(rows, column)
+        cordoned = self.cordoned_amounts(rows, column)
+        held, free = self.matrix.held[rows, column], self.matrix.free[rows, column]
+        return held - withheld, withheld + cordoned, free - cordoned
+
+    def cordoned_amounts(self, rows: Column, column: int) -> Column:
+        """Return the part of `matrix.free[rows, column]` that is on cordoned GPUs."""
+        amounts = np.zeros(len(self.is_node), np.int64)
+        cordoned = self.card_cordons.items() if column == GPU_COLUMN else ()
+        for row, cordons in work.counted(cordoned, 3):
+            vacant = DEVICE_UNITS + self.device_free[row, list(cordons.devices)]
+            amounts[row] = np.maximum(vacant, 0).sum()
         return amounts[rows]
 
     def ids_for_rows(self, rows: list[int]) -> Sequence[str]:
@@ -211,6 +243,22 @@ class Fleet:
     def model_mask(
         self, models: tuple[str, ...], card_range: tuple[int, ...] = (), sizes: Constraints = ()
     ) -> Mask:
+        """Return the GPUs of `installed_mask` that take new work."""
+        if not self.card_cordons:
+            return self.installed_mask(models, card_range, sizes)
+        mask = self._uncordoned_masks.get((models, card_range, sizes))
+        if mask is None:
+            if len(self._uncordoned_masks) >= _MASKS_MAX:
+                self._uncordoned_masks.clear()
+            mask = self.installed_mask(models, card_range, sizes).copy()
+            for row, cordons in work.counted(self.card_cordons.items(), 2):
+                mask[row, list(cordons.devices)] = False
+            self._uncordoned_masks[models, card_range, sizes] = mask
+        return mask
+
+    def installed_mask(
+        self, models: tuple[str, ...], card_range: tuple[int, ...] = (), sizes: Constraints = ()
+    ) -> Mask:
         """Return a (rows, devices) mask of the GPUs of these models and sizes. Empty means any.
 
         `sizes` is a result of `size_constraints`.
@@ -222,7 +270,7 @@ class Fleet:
             if card_range:
                 least, most = card_range
                 is_in_range = (self.device_mib >= least) & (self.device_mib <= most)
-                mask = self.model_mask(models, sizes=sizes) & is_in_range
+                mask = self.installed_mask(models, sizes=sizes) & is_in_range
             else:
                 mask = np.zeros(self.device_free.shape, np.bool_)
                 work.spend(10 * len(self._rows) if sizes else 0)
@@ -367,6 +415,8 @@ class Fleet:
         self.is_ready[row] = self.states[row] == READY
         self.matrix.set_capacity(row, capacity)
         self._update_totals(row, +1)
+        if cordons := self.card_cordons.get(row):
+            self.card_cordons[row] = match_cordons(event, cordons.records)
         self._update_device_free(row)
         self._update_masks(row)
         return row
@@ -423,12 +473,24 @@ class Fleet:
         else:
             self.card_watches.pop(row, None)
 
+    def set_card_cordons(self, row: int, records: Iterable[CardCordoned]) -> None:
+        """Replace the cordons of a node's GPUs."""
+        cordons = match_cordons(self._registration(row), records)
+        if cordons.records:
+            self.card_cordons[row] = cordons
+        else:
+            self.card_cordons.pop(row, None)
+        self._update_device_free(row)
+        self.matrix.change(row, GPU_COLUMN)  # Caches find changed GPUs by the row's version.
+        self._update_masks(row)
+
     def remove(self, row: int) -> None:
         """Remove a node or provider that has no allocations."""
         assert not self.allocations[row], "cannot remove a node that has allocations"
         event = self.registered[row]
         assert event is not None, "cannot remove an unused row"
         self.set_card_watch(row, CardsWatched(event.node_id))
+        self.card_cordons.pop(row, None)
         del self._rows[self.ids[row]]
         self.locations.clear()  # The row will be reused with another ID.
         if event.provider:
@@ -581,6 +643,7 @@ class Fleet:
         self._access_masks.clear()
         self._constraint_masks.clear()
         self._model_masks.clear()
+        self._uncordoned_masks.clear()
         self._taint_counts.clear()
         self._domains.clear()
 
@@ -596,12 +659,14 @@ class Fleet:
                 del self.models[model]
 
     def _update_device_free(self, row: int) -> None:
-        """Recompute a row's free GPU units. They are negative on a removed GPU that is still in use."""
+        """Recompute a row's free GPU units. They are negative on a removed or cordoned GPU in use."""
         event = self.registered[row]
         count = len(event.devices) if event else 0
         free = self.device_free[row]
         free[:] = -self.device_used[row] - self.device_held[row]
         free[:count] += DEVICE_UNITS
+        for device in self.cordoned_devices(row):
+            free[device] -= DEVICE_UNITS
 
     def enable_lenient_matching(self) -> None:
         """Compare decimal attributes and ignore the case of GPU models: the rule `lenient_matching`."""
@@ -644,6 +709,7 @@ class Fleet:
         self.version += 1
         self._index_taints(row)
         self._read_card_sizes(row)
+        self._uncordoned_masks.clear()
         self._clear_eligibility()
         self._taint_counts.clear()
         self._domains.clear()

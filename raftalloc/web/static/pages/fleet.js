@@ -54,6 +54,11 @@ function select(nodes, { q, pool, state }) {
 
 const isReserved = (nodes, row) => nodes.reserved.includes(nodes.id[row]);
 
+function closedCards(nodes, row) {
+  const closed = nodes.out_of_service.find(({ id }) => id === nodes.id[row]);
+  return closed ? `${count(closed.count, "GPU")} out of service` : "";
+}
+
 function summarize(nodes) {
   const counts = STATES.map((state) => [nodes.state.filter((each) => each === state).length, words(state)]);
   const parts = counts.filter(([total]) => total).map(([total, state]) => `${number(total)} ${state}`);
@@ -65,8 +70,8 @@ function poolMaps(nodes, rows, kinds, kind, pools) {
   const load = (row) => columns.reduce((most, column) => Math.max(most, column[row]), -1);
   const describe = (row) => {
     const loads = kinds.filter((each) => nodes.load[each][row] >= 0).map((each) => `${each} ${nodes.load[each][row]}%`);
-    const reserved = isReserved(nodes, row) ? ", reserved" : "";
-    return `${nodes.id[row]}\n${words(nodes.state[row])}, ${count(nodes.allocations[row], "allocation")}${reserved}\n${loads.join(", ")}`;
+    const marks = [isReserved(nodes, row) && "reserved", closedCards(nodes, row)].filter(Boolean).map((each) => `, ${each}`).join("");
+    return `${nodes.id[row]}\n${words(nodes.state[row])}, ${count(nodes.allocations[row], "allocation")}${marks}\n${loads.join(", ")}`;
   };
   const groups = [...Map.groupBy(rows, (row) => nodes.pool[row])].sort(([a], [b]) => !a - !b || a.localeCompare(b));
   const section = ([name, members]) =>
@@ -114,7 +119,7 @@ function gpuPanel(gpus, { pool }) {
     figure("Out of service", "out_of_service"),
     ["Free", (row) => h("strong", number(total(row, "free"))), "number"],
   ];
-  return models.length > 0 && panel("GPUs by model", table(models, ([model]) => model, columns), muted("A partly used GPU counts as allocated"));
+  return models.length > 0 && panel("GPUs by model", table(models, ([model]) => model, columns), muted("A partly used GPU counts as allocated, unless it is cordoned or withheld"));
 }
 
 function poolPanel(totals, kinds, { pool }) {
@@ -131,7 +136,7 @@ function nodeTable(nodes, rows, kinds) {
   const load = (kind) => (row) => (nodes.load[kind][row] < 0 ? muted("–") : meter(100, [[nodes.load[kind][row], "used"]]));
   return pagedTable(rows, (row) => nodes.id[row], [
     ["Node", (row) => nodeLink(nodes.id[row]), "", (row) => nodes.id[row]],
-    ["State", (row) => h("span.chips", badge(nodes.state[row]), isReserved(nodes, row) && badge("reserved", "info"))],
+    ["State", (row) => h("span.chips", badge(nodes.state[row]), isReserved(nodes, row) && badge("reserved", "info"), closedCards(nodes, row) && h("span.badge.warn", closedCards(nodes, row)))],
     ["Pool", (row) => (nodes.pool[row] ? h("bdi.name", nodes.pool[row]) : muted("–"))],
     ["Allocations", (row) => number(nodes.allocations[row]), "number"],
     ...kinds.map((kind) => [kind, load(kind), "meter-cell small", (row) => (nodes.load[kind][row] < 0 ? null : nodes.load[kind][row])]),

@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { count, duration, percent, sortKinds } from "../format.js";
 import { queryAt } from "../store.js";
-import { nodeActions } from "../widgets/actions.js";
+import { cardActions, nodeActions } from "../widgets/actions.js";
 import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, noticeList, panel } from "../widgets/layout.js";
 import { agentLink, allocationTable } from "../widgets/requests.js";
 import { queryShortages, shortageLine } from "../widgets/shortages.js";
@@ -34,8 +34,8 @@ export default {
   },
 };
 
-function kinds({ capacity, used, reserved }) {
-  const row = (kind) => ({ kind, capacity: capacity[kind] ?? 0, used: used[kind] ?? 0, reserved: reserved[kind] ?? 0 });
+function kinds({ capacity, used, reserved, out_of_service }) {
+  const row = (kind) => ({ kind, capacity: capacity[kind] ?? 0, used: used[kind] ?? 0, reserved: reserved[kind] ?? 0, out_of_service: out_of_service[kind] ?? 0 });
   return sortKinds([...Object.keys(capacity), ...Object.keys(used)]).map(row);
 }
 
@@ -64,15 +64,20 @@ function details(node) {
 
 function devices(node, allocations) {
   const indices = node.attributes["gpu.indices"]?.split(",") ?? [];
-  const card = ({ model, used, busy, withheld, process }, number) => {
+  const card = (device, number) => {
+    const { model, used, busy, cordoned, withheld, process } = device;
+    const index = indices[number] ?? String(number);
     const holders = allocations.filter((allocation) => allocation.devices.includes(number));
     return h(
       "div.device",
-      h("div", h("strong", `GPU ${indices[number] ?? number}`), " ", muted(h("bdi", model))),
-      meter(DEVICE_UNITS, [[used, "used"], [withheld, "reserved"]]),
+      h("div", h("strong", h("bdi", `GPU ${index}`)), " ", muted(h("bdi", model))),
+      meter(DEVICE_UNITS, [[used, "used"], [cordoned ? DEVICE_UNITS - used : withheld, "cordoned"]], percent(used / DEVICE_UNITS)),
       holders.map((holder) => h("small.holder", allocationLink(holder.id), " ", agentLink(holder.agent_id))),
-      withheld > 0 && h("small", h("strong", "withheld"), " until ", h("bdi", process || "its former holder"), " has left it"),
-      !used && !withheld && h("small.muted", busy ? "in use without an allocation" : "free"),
+      (cordoned || withheld > 0) && h("div", badge("out of service")),
+      cordoned && h("small", "cordoned"),
+      withheld > 0 && h("small", "withheld until ", h("bdi", process || "its former holder"), " has left it"),
+      !used && !withheld && !cordoned && h("small.muted", busy ? "in use without an allocation" : "free"),
+      cardActions(node, index, device),
     );
   };
   return h("div.devices", node.devices.map(card));

@@ -72,6 +72,41 @@ function maintenanceEffect(drain, graceMs) {
 
 const gracePeriod = () => query("queue_settings").data?.settings.grace_ms ?? 0;
 
+const KUBERNETES_ATTRIBUTE = "raftalloc.io/cluster";
+const withNotes = (text, { notes }) => [text, ...notes.map((note) => `${note[0].toUpperCase()}${note.slice(1)}.`)].join(" ");
+
+/** The buttons of one GPU. A withheld card has both, because it would otherwise return by itself. */
+export function cardActions(node, gpu, { cordoned, withheld, process }) {
+  const { node_id } = node;
+  const name = `GPU ${gpu} of ${node_id}`;
+  const reason = KUBERNETES_ATTRIBUTE in node.attributes ? "The kubelet chooses the GPUs of this node" : obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
+  return h(
+    "div.card-actions",
+    !cordoned &&
+      confirmButton("Cordon GPU", reason, {
+        title: `Cordon ${name}?`,
+        body: h("p", "The card accepts no new allocations, and its current ones keep running. Reservations leave it, or are at risk."),
+        verb: "Cordon",
+        action: "cordon",
+        args: { node_id, gpu },
+        done: () => `${name} is out of service.`,
+      }),
+    (cordoned || withheld > 0) &&
+      confirmButton("Return GPU", reason, {
+        title: `Return ${name} to service?`,
+        body: [
+          h("p", "The card accepts new allocations again."),
+          withheld > 0 && h("p", h("strong", "It is still in use by ", h("bdi", process || "its former holder"), ","), " so new work may run out of memory."),
+        ],
+        verb: "Return",
+        danger: withheld > 0,
+        action: "uncordon",
+        args: { node_id, gpu },
+        done: (result) => withNotes(`${name} is in service.`, result),
+      }),
+  );
+}
+
 export function nodeActions(node) {
   const { node_id } = node;
   const reason = obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
@@ -81,11 +116,11 @@ export function nodeActions(node) {
     isStopped
       ? confirmButton("Uncordon", reason, {
           title: `Uncordon ${node_id}?`,
-          body: h("p", "The node accepts new allocations again, and any drain or open maintenance window ends."),
+          body: h("p", "The node accepts new allocations again, and any drain or open maintenance window ends. A GPU that is out of service stays so."),
           verb: "Uncordon",
           action: "uncordon",
           args: { node_id },
-          done: () => `${node_id} accepts allocations again.`,
+          done: (result) => withNotes(`${node_id} accepts allocations again.`, result),
         })
       : confirmButton("Cordon", reason, {
           title: `Cordon ${node_id}?`,

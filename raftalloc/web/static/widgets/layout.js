@@ -9,7 +9,7 @@ import { table } from "./table.js";
 const NAME_CHARS = 28;
 const TONES = {
   good: ["ready", "live", "open", "ok", "leader", "closed"],
-  warn: ["cordoned", "draining", "waiting", "migrating", "half open", "triggered", "high", "rejected", "timed out", "candidate"],
+  warn: ["cordoned", "out of service", "draining", "waiting", "migrating", "half open", "triggered", "high", "rejected", "timed out", "candidate"],
   bad: ["lost", "preempting", "preempted", "terminated", "node lost", "lease expired", "broken", "critical", "denied", "failed"],
   info: ["booked", "recurring", "conditional"],
 };
@@ -74,7 +74,7 @@ export function meter(total, segments, label) {
 
 export const legend = (items) => h("div.legend", items.map(([style, text]) => h("span", h("i", { class: style }), text)));
 
-/** A table of `{ kind, capacity, used, reserved }` in canonical units. */
+/** A table of `{ kind, capacity, used, reserved, out_of_service }` in canonical units. */
 export function capacityTable(kinds) {
   const bar = (row) => meter(row.capacity, [[row.used, "used"], [row.reserved, "reserved"]]);
   const allocated = ({ kind, used, capacity }) => [amount(kind, used), muted(` of ${amount(kind, capacity)}`)];
@@ -83,6 +83,7 @@ export function capacityTable(kinds) {
     ["Taken", bar, "meter-cell small"],
     ["Allocated", allocated, "number"],
     kinds.some((row) => row.reserved) && ["Reserved", (row) => amount(row.kind, row.reserved), "number"],
+    kinds.some((row) => row.out_of_service) && ["Out of service", (row) => amount(row.kind, row.out_of_service), "number"],
   ]);
 }
 

@@ -19,7 +19,7 @@ const UNKNOWN_STARTS = {
   PAUSED: "scheduling is paused",
 };
 // Blockers that add to the minimal sets, which do not repeat them.
-const CONTEXT_CODES = ["AWAITING_NODE", "CARD_WITHHELD", "MAINTENANCE", "NODE_LOST", "NODE_NOT_READY", "OVERTAKEN", "POOL_NOT_GROWING", "PREEMPTION", "RESERVED"];
+const CONTEXT_CODES = ["AWAITING_NODE", "CARD_CORDONED", "CARD_WITHHELD", "MAINTENANCE", "NODE_LOST", "NODE_NOT_READY", "OVERTAKEN", "POOL_NOT_GROWING", "PREEMPTION", "RESERVED"];
 // Blockers that say all about their set, whose other members only narrow down the nodes.
 const HOLD_CODES = ["AWAITED", "NODE_THROTTLED", "PROMISED", "RESERVED"];
 const NODE_CLAUSES = { NODE_STATE: "is ready", RESERVED: "is not reserved" };

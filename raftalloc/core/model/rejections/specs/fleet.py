@@ -21,9 +21,16 @@ SPECS: Final = (
     RejectionSpec(
         code=UNKNOWN_NODE,
         category="NOT_FOUND",
-        meaning="No node or provider has this ID.",
+        meaning="No node or provider has this ID, or the node has no such GPU.",
         message="node or provider {subject} not found",
         remedy="check the ID with `raftalloc node list`, or register it",
+        variants=(
+            Variant(
+                "gpu",
+                "node {subject} has no GPU with this number",
+                "use a number from the CARD column of `raftalloc node show`",
+            ),
+        ),
     ),
     RejectionSpec(
         code=NODE_IN_USE,
@@ -48,6 +55,11 @@ SPECS: Final = (
                 "devices",
                 "an allocated GPU of node {subject} would become another card",
                 "register the node again after its GPU allocations end",
+            ),
+            Variant(
+                "gpu",
+                "the kubelet chooses the GPUs of node {subject}, so one cannot be cordoned or returned",
+                "cordon the whole node, or remove the GPU from its device plugin",
             ),
             Variant(
                 "stage",

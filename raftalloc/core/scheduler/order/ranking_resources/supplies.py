@@ -207,7 +207,7 @@ def takes_whole_cards(demand: Demand) -> bool:
 def _usable_cards(state: State, demand: Demand) -> Mask:
     mib = demand.spec.gpu_memory_mib
     card_range = (mib, CARD_MIB_MAX) if mib else ()
-    cards = state.fleet.model_mask(demand.models, card_range, demand.size_constraints)
+    cards = state.fleet.installed_mask(demand.models, card_range, demand.size_constraints)
     return cards & matching_nodes(state, demand)[:, None]
 
 
