@@ -184,6 +184,8 @@ def test_pool_binding_confines_nodes_and_requests():
         for denied in (
             lambda: register("c2", "cpu"),
             lambda: register("c1", "gpu"),
+            lambda: operator.fleet.cordon(fleet_pb2.CordonRequest(node_id="c1", gpu="0")),
+            lambda: operator.fleet.uncordon(fleet_pb2.UncordonRequest(node_id="c1", gpu="0")),
             lambda: operator.fleet.drain(fleet_pb2.DrainRequest(node_id="c1")),
             lambda: operator.fleet.heartbeat(fleet_pb2.HeartbeatRequest(node_ids=["c1"])),
             lambda: operator.pools.move_nodes(
