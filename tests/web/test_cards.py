@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from tests.web.locators import cells, panel
 from tests.web.support import open_site
 
@@ -26,9 +26,11 @@ def test_cordoned_and_withheld_cards_are_out_of_service_until_they_are_returned(
     site.run(client.fleet.register_node(request))
     lost = site.submit("notebook", resources={"gpu": 1000})
     fills = [fleet_pb2.CardFill(device=0, units=900)]
-    use = fleet_pb2.NodeUse(node_id="box", idle_cards="2,3,5", idle_ms=[0, 0, 0], fills=fills)
+    use = fleet_pb2.NodeUse(node_id="box", idle_ms=[0, 0, 0], fills=fills)
     site.run(client.fleet.heartbeat(fleet_pb2.HeartbeatRequest(node_ids=["box"], measured=[use])))
-    site.page.wait_for_timeout(1500)
+    watched = events_pb2.ReadRequest(types=["CardsWatched"])
+    while not site.run(client.events.read(watched)).events:
+        site.page.wait_for_timeout(100)
     end = allocator_pb2.TerminateRequest(allocation_id=lost, reason="test")
     site.run(client.allocator.terminate(end))
 
@@ -39,14 +41,12 @@ def test_cordoned_and_withheld_cards_are_out_of_service_until_they_are_returned(
     expect(main.locator(".device .badge")).to_have_text(["out of service"] * 2)
     expect(cells(panel(main, "Capacity"), "Out of service")).to_have_text("2")
     expect(main).not_to_contain_text("Reserved")
-    site.page.screenshot(path="/tmp/cordon_node.png")
 
     main = site.visit("fleet")
     expect(cells(panel(main, "GPUs by model"), "Out of service")).to_have_text("2")
     expect(cells(panel(main, "Nodes"), "State").locator(".badge")).to_have_text(
         ["ready", "2 GPUs out of service"]
     )
-    site.page.screenshot(path="/tmp/cordon_fleet.png", full_page=True)
 
     site.visit("node", id="box")
     withheld.get_by_role("button", name="Return GPU").click()

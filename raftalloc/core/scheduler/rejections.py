@@ -195,6 +195,8 @@ def capacity_rejection(
         if (column, amount) in demand.provider_parts:
             rows = np.array(ready_providers(state, demand, column), np.int64)
         free = fleet.matrix.free[:, column].take(rows)
+        if fleet.card_cordons:
+            free = free - fleet.cordoned_amounts(rows, column)
         free_most = max(free.item(free.argmax()), 0) if len(free) else 0
         if free_most >= amount:
             continue

@@ -15,9 +15,7 @@ def text(cli):
     cli("node register box cpu=4 --gpu T4:2 -a gpu.indices=2,3")
 
     def run(line, code=Exit.OK):
-        result = cli(line, code)
-        print("$", line, "\n" + result.output)
-        return " ".join(result.output.split())
+        return " ".join(cli(line, code).output.split())
 
     return run
 
@@ -27,19 +25,18 @@ def test_card_is_out_of_service_in_every_view_until_it_is_returned(cli, text):
     assert "card 3 is out of service: cordoned" in text("node show box")
     assert "1 GPU out of service" in text("node list")
     assert "OUT OF SERVICE" in text("usage")
-    text("status")
     text("submit gpu=1 --duration 1h")
-    text("submit gpu=1", Exit.FAILURE)
-    assert "GPU 3 of node box is cordoned" in text("explain gpu=1")
+    assert "gpu_models" not in text("submit gpu=1", Exit.FAILURE)
+    assert "GPU 3 of node box is cordoned" in text("explain gpu=1", Exit.FAILURE)
     assert "`raftalloc node uncordon box --gpu 3` returns it" in text("node uncordon box")
-    assert "QUEUED" not in text("whatif 'uncordon box --gpu 3' 'submit gpu=1'")
+    assert "granted" in text("whatif 'uncordon box --gpu 3' 'submit gpu=1'")
     assert json.loads(cli("node show box --json").stdout)["devices"][1]["cordoned"]
     assert "in use" not in text("node uncordon box --gpu 3")
     assert "out of service" not in text("node show box").lower()
     text("node cordon box --gpu 2")
     assert "GPU 2 is still in use by an allocation" in text("node uncordon box --gpu 2")
     assert "card 3" in text("events read --type CardCordoned")
-    assert "CardUncordoned" in text("audit list --json")
+    assert "CardUncordoned" in text("audit log --json")
 
 
 def test_wrong_card_changes_nothing(text):
