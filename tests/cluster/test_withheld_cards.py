@@ -74,7 +74,9 @@ def test_waiting_job_starts_only_after_the_kernel_of_a_timed_out_notebook_exits(
 
             await until(names_process)
             withheld = f"is withheld until process {kernel.pid} (python3) has left it"
-            assert f"card 0 is out of service: {withheld[3:]}" in await output_of("node", "show", "gpu1")
+            assert f"card 0 is out of service: {withheld[3:]}" in await output_of(
+                "node", "show", "gpu1"
+            )
             explanation = " ".join((await output_of("explain", "gpu=1")).split())
             assert f"GPU 0 of node gpu1 {withheld}" in explanation
             assert "in use and 1 out of service" in explanation

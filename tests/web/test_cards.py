@@ -28,7 +28,7 @@ def test_cordoned_and_withheld_cards_are_out_of_service_until_they_are_returned(
     fills = [fleet_pb2.CardFill(device=0, units=900)]
     use = fleet_pb2.NodeUse(node_id="box", idle_ms=[0, 0, 0], fills=fills)
     site.run(client.fleet.heartbeat(fleet_pb2.HeartbeatRequest(node_ids=["box"], measured=[use])))
-    watched = events_pb2.ReadRequest(types=["CardsWatched"])
+    watched = events_pb2.ReadRequest(filter=events_pb2.EventFilter(types=["CardsWatched"]))
     while not site.run(client.events.read(watched)).events:
         site.page.wait_for_timeout(100)
     end = allocator_pb2.TerminateRequest(allocation_id=lost, reason="test")

@@ -53,6 +53,7 @@ def test_node_columns_agree_with_messages_and_the_summary_spans_pages(monkeypatc
             "state": ["READY", "READY", "CORDONED", "READY"],
             "allocations": [1, 0, 0, 0],
             "reserved": [],
+            "out_of_service": [],
             "load": {"cpu": [100, 0, 0, 0], "gpu": [-1, 0, -1, -1]},
             "totals": [
                 {"pool": "p", "kind": "cpu", "capacity": 4000, "free": 0},

@@ -127,6 +127,7 @@ class StatusResponse(_message.Message):
     REFUSES_NEW_WORK_FIELD_NUMBER: _builtins.int
     CATCHING_UP_FIELD_NUMBER: _builtins.int
     CONFIGURED_REPLICAS_FIELD_NUMBER: _builtins.int
+    GPUS_OUT_OF_SERVICE_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     cluster_id: _builtins.str
     address: _builtins.str
@@ -226,6 +227,8 @@ class StatusResponse(_message.Message):
     """The data that this replica has yet to copy from its peers: a snapshot, over 1,000 log entries,
     or the history. Empty once it has caught up.
     """
+    gpus_out_of_service: _builtins.int
+    """The number of cordoned or withheld GPUs."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     @_builtins.property
@@ -317,10 +320,11 @@ class StatusResponse(_message.Message):
         refuses_new_work: _builtins.bool = ...,
         catching_up: _builtins.str = ...,
         configured_replicas: _abc.Iterable[Global___Member] | None = ...,
+        gpus_out_of_service: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "configured_replicas", b"configured_replicas", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_awaited", b"rules_awaited", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "catching_up", b"catching_up", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "configured_replicas", b"configured_replicas", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "gpus_out_of_service", b"gpus_out_of_service", "grants_total", b"grants_total", "history_from_index", b"history_from_index", "history_from_ms", b"history_from_ms", "history_shortened", b"history_shortened", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "refuses_new_work", b"refuses_new_work", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_awaited", b"rules_awaited", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -133,6 +133,7 @@ class AdminServicer(ReplicasServicer):
             allocations_live=state.live_count(),
             requests_waiting=state.pending_count(),
             nodes_total=state.node_count(),
+            gpus_out_of_service=state.fleet.count_closed_devices(),
             rules_version=state.rules_version,
             version=self._version,
             uptime_ms=int((self._clock.monotonic() - self._started) * 1000),

@@ -449,10 +449,12 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
     responses = _successful_responses(statuses)
     latest = _latest_status(responses)
     if latest is not None:
+        gpus = latest.gpus_out_of_service
+        closed = f" {output.pluralize(gpus, 'GPU')} out of service," if gpus else ""
         output.print_wrapped(
             f"cluster {latest.cluster_id}: {summary.up} of {summary.total} replicas up,"
-            f" {output.pluralize(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
-            f" {latest.requests_waiting} waiting,"
+            f" {output.pluralize(latest.nodes_total, 'node')},{closed}"
+            f" {latest.allocations_live} live, {latest.requests_waiting} waiting,"
             f" {_describe_grants(latest.grants_total)}",
             note=f"clock {output.format_brief_time(latest.clock_ms)}"
             + (

@@ -187,6 +187,12 @@ class Fleet:
         withheld = (card.device for card in self.withheld_cards(row))
         return sorted(dict.fromkeys((*self.cordoned_devices(row), *withheld)))
 
+    def count_closed_devices(self) -> int:
+        rows = [row for row, watch in self.card_watches.items() if watch.withheld]
+        return sum(
+            len(self.closed_devices(row)) for row in dict.fromkeys((*rows, *self.card_cordons))
+        )
+
     def unallocated_amounts(self, rows: Column, column: int) -> tuple[Column, Column, Column]:
         """Return the amounts that are reserved, on GPUs out of service, and free, as views show them."""
         withheld = self.withheld_amounts(rows, column)

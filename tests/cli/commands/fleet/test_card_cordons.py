@@ -24,6 +24,7 @@ def test_card_is_out_of_service_in_every_view_until_it_is_returned(cli, text):
     assert "GPU 3 of box is out of service" in text("node cordon box --gpu 3")
     assert "card 3 is out of service: cordoned" in text("node show box")
     assert "1 GPU out of service" in text("node list")
+    assert "1 GPU out of service" in text("status")
     assert "OUT OF SERVICE" in text("usage")
     text("submit gpu=1 --duration 1h")
     assert "gpu_models" not in text("submit gpu=1", Exit.FAILURE)
