@@ -7,7 +7,7 @@ import pytest
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles import lost_grants
-from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX
+from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 
 
 @pytest.fixture(autouse=True)
@@ -63,3 +63,12 @@ def test_forked_child_has_lost_nothing():
     if not (child := os.fork()):
         os._exit(len(lost_grants._LOST))
     assert os.waitpid(child, 0)[1] == 0
+
+
+def test_request_that_is_requeued_says_that_it_is_for_this_process():
+    request = AllocateRequest(resources={"gpu": 1_000}, on_preempt="ON_PREEMPT_REQUEUE")
+    with lost_grants.for_other_processes():
+        lost_grants.name_lost_grants(request)
+    assert not request.same_process
+    lost_grants.name_lost_grants(request)
+    assert request.same_process

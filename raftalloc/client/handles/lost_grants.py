@@ -9,8 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
-from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX
+from raftalloc.core.model.quantities import DEVICE_UNITS, FORMER_GRANTS_MAX, GPU
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -75,7 +74,7 @@ def forget_regained(allocations: Iterable[types_pb2.Allocation]) -> None:
 def name_lost_grants(request: allocator_pb2.AllocateRequest) -> None:
     """Add the lost grants to a request for GPUs."""
     is_requeued = request.on_preempt == request.ON_PREEMPT_REQUEUE
-    if not (_LOST or is_requeued) or _IS_FOR_OTHERS.get() or not needs_gpu(request):
+    if not (_LOST or is_requeued) or _IS_FOR_OTHERS.get() or not _needs_gpu(request):
         return
     request.same_process = is_requeued
     del request.lost_grants[:]
@@ -83,10 +82,13 @@ def name_lost_grants(request: allocator_pb2.AllocateRequest) -> None:
         request.lost_grants.add(**grant._asdict())
 
 
-def needs_gpu(request: allocator_pb2.AllocateRequest) -> bool:
-    others = (*request.terms.alternatives, *request.terms.roles)
-    is_named = GPU in request.resources or any(GPU in each.resources for each in others)
-    return is_named or request.gpu_memory_mib > 0
+def _needs_gpu(request: allocator_pb2.AllocateRequest) -> bool:
+    return (
+        GPU in request.resources
+        or request.gpu_memory_mib > 0
+        or any(GPU in each.resources for each in request.terms.alternatives)
+        or any(GPU in each.resources for each in request.terms.roles)
+    )
 
 
 def _cards(allocation: types_pb2.Allocation) -> set[tuple[str, int]]:

@@ -59,6 +59,8 @@ KINDS_MAX: Final = 64
 """Maximum columns in the capacity matrix."""
 KINDS_PER_REQUEST_MAX: Final = 8
 ATTRIBUTES_MAX: Final = 64
+FORMER_GRANTS_MAX: Final = 64
+"""The lost grants that one request can name."""
 TAINTS_MAX: Final = 16
 DEVICES_PER_NODE_MAX: Final = 64
 AMOUNT_MAX: Final = 1 << 50

@@ -16,7 +16,8 @@ from itertools import islice
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.fleet.cards import LostGrant, WithheldCard
-from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX, FormerGrant, NamedGrant
+from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
+from raftalloc.core.model.scheduling.former_grants import FormerGrant, NamedGrant
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
 from raftalloc.core.model.scheduling.saved_request import SavedRequest, decode_saved_request
 from raftalloc.core.placement.free_capacity import Placement

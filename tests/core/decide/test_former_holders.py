@@ -13,14 +13,17 @@ from raftalloc.core.model.commands import (
     HIGH,
     LOW,
     LOWER_PRIORITY,
+    Cordon,
     Origin,
     SetQueue,
     Terminate,
+    Uncordon,
 )
 from raftalloc.core.model.events import Ended, Granted, Preempting
+from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 from raftalloc.core.model.records import FITS_NOW, GRANTED, REJECTED
 from raftalloc.core.model.rules import RULES_13
-from raftalloc.core.model.scheduling.former_grants import FORMER_GRANTS_MAX, NamedGrant
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
 from raftalloc.errors import InvalidRequest
@@ -117,6 +120,26 @@ def test_grant_counts_only_for_its_holder(wrong):
         lost = replace(lost, **{wrong: getattr(lost, wrong) + 1})
     outcome = harness.submit(allocate("worker", gpu=1_000, lost_grants=(lost,)), origin=origin)
     assert outcome.status == REJECTED
+
+
+def test_former_holder_waits_for_its_cordoned_card():
+    harness = watched(oracle=False)
+    lost = lose(harness)
+    harness.submit(Cordon("n", "0"))
+    ask(harness, "worker", lost_grants=lost)
+    assert holders(harness) == []
+    harness.submit(Uncordon("n", "0"))
+    assert holders(harness) == ["worker"]
+
+
+def test_regained_card_is_withheld_again_for_the_memory_of_the_first_grant():
+    harness = watched(oracle=False)
+    lost = lose(harness)
+    report(harness, 830)
+    harness.advance(1_000)
+    lose(harness, lost_grants=lost)
+    report(harness, 830)
+    assert withheld(harness) == {0: 1_000}
 
 
 def test_waiting_former_holder_starts_when_its_other_resources_are_free():

@@ -4,9 +4,6 @@ Storage format, nested in `Allocate` and `Queued`: append fields with defaults; 
 """
 
 from dataclasses import dataclass
-from typing import Final
-
-FORMER_GRANTS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
