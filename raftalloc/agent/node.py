@@ -38,7 +38,7 @@ DISCOVERY_INTERVAL_S: Final = 60.0
 CARD_REPORT_INTERVAL_S: Final = 6.0
 """The most time between heartbeats that carry readings, so that a free card returns within ten seconds."""
 CARD_CHECK_S: Final = 1.0
-"""How often the agent looks for a card that a process has left, which it reports at once."""
+"""How often the agent looks for a card whose processes have changed, which it reports at once."""
 
 _log = logging.getLogger(__name__)
 
@@ -243,11 +243,14 @@ class NodeAgent:
                 in_outage = False
 
     async def _pause(self, seconds: float) -> None:
-        """Wait for the next heartbeat, or until a process has left a card that may be withheld."""
+        """Wait for the next heartbeat, or until a process has come to a card or left it.
+
+        One that has left may free a withheld card, and one that has come must not count against the next grant.
+        """
         until = loop_time() + seconds
         while self._monitoring is not None and until - loop_time() > CARD_CHECK_S:
             await asyncio.sleep(CARD_CHECK_S)
-            if self._card_users - self._list_card_users():
+            if self._card_users != self._list_card_users():
                 return
         await asyncio.sleep(max(until - loop_time(), 0))
 

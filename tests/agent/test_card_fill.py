@@ -11,6 +11,7 @@ from raftalloc.agent.card_monitor import CardMonitor
 from raftalloc.agent.devices import measure_gpus
 from raftalloc.agent.registration import register_this_machine
 from raftalloc.api.v1 import fleet_pb2
+from raftalloc.core.model.fleet.cards import UNLISTED, CardProcess
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.card_reports import parse_fills
 from tests.agent.card_reports import new_reporter, read_node, sends_report
@@ -124,3 +125,45 @@ def test_agent_reports_early_when_a_process_leaves(manager, cards, monkeypatch):
     manager.run(scenario())
     assert agent._card_users
     assert not agent._list_card_users()
+
+
+@pytest.mark.parametrize(
+    ("values", "field"),
+    [
+        ({"used_mib": 5}, "memory_mib"),
+        ({"memory_mib": 8, "used_mib": -1}, "used_mib"),
+        ({"memory_mib": 8, "processes": [{}]}, "processes.process_id"),
+        ({"memory_mib": 8, "processes": [{"process_id": 1, "used_mib": -1}]}, "processes.used_mib"),
+        ({"memory_mib": 8, "processes": [{"process_id": 1}] * 17}, "processes"),
+    ],
+)
+def test_raw_reading_is_checked(values, field):
+    with pytest.raises(InvalidRequest, match=f"fills.{field}"):
+        parse_fills("fills", fleet_pb2.NodeUse(fills=[values]))
+
+
+def test_reading_lists_the_largest_processes_and_sums_the_rest(cards):
+    details = [(pid, "a`\n", 10 * pid) for pid in range(1, 21)]
+    values = {"used_mib": 2_100, "pids": range(1, 20), "graphics_pids": (20,)}
+    cards[:] = [Card("GPU-a", memory_mib=10_000, process_details=details, **values)]
+    (fill,) = parse_fills("fills", fleet_pb2.NodeUse(fills=[describe_fill(0, *measure_gpus())]))
+    assert [each.pid for each in fill.processes] == [UNLISTED, *range(5, 21)]
+    assert fill.processes[0] == CardProcess(UNLISTED, 10)
+    assert fill.processes[-1] == CardProcess(20, 20, only_draws=True, name="a??")
+
+
+def test_agent_takes_the_first_reading_when_it_registers(manager, cards):
+    cards[:] = [Card("GPU-a", used_mib=20_000, pids=(7,), process_details=[(7, "ollama", 20_000)])]
+    agent = node_agent.NodeAgent(manager.client, sample_utilization=lambda *_: {})
+    manager.run(agent.start())
+    try:
+        until_device(manager, lambda device: device.busy)
+        grant = manager.acquire(gpu=1, agent_id="a")
+        cards[0].used_mib, cards[0].pids = 40_000, (7, 8)
+        cards[0].process_details += [(8, "train", 20_000)]
+        manager.terminate(grant.id, reason="test")
+        until_device(manager, lambda device: device.process == "process 8 (train)")
+        cards[0].used_mib, cards[0].pids = 20_000, (7,)
+        until_device(manager, lambda device: not device.withheld)
+    finally:
+        manager.run(agent.stop())

@@ -6,7 +6,7 @@ is logged at the pace of load reports if the card has room, so that a new leader
 """
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.decide.cards import build_watch
 from raftalloc.core.model.fleet.card_memory import differs
@@ -24,13 +24,22 @@ ITEMS_MAX: Final = 4_000
 _URGENT_PER_NODE_MAX: Final = 4
 
 
+class _Unlogged(NamedTuple):
+    """A report that was not urgent, and how it compares with the logged `watch`."""
+
+    report: ReportCards
+    watch: CardsWatched
+    is_changed: bool
+    is_news: bool
+
+
 class CardReports:
     """The reports that wait to be logged."""
 
     def __init__(self) -> None:
         self._urgent: dict[str, list[ReportCards]] = {}
         self._routine: dict[str, list[ReportCards]] = {}
-        self._unlogged: dict[str, ReportCards] = {}
+        self._unlogged: dict[str, _Unlogged] = {}
         self._next_flush_at = 0.0
 
     def clear(self) -> None:
@@ -48,35 +57,30 @@ class CardReports:
         """Queue a report if it is worth logging, and return whether it is urgent."""
         node_id = report.node_id
         self._routine.pop(node_id, None)
-        previous = self._unlogged.pop(node_id, None)
         if not state.rules.added_card_memory:
             cards = (CardFill(each.device, each.units, each.process) for each in report.cards)
             report = replace(report, cards=tuple(cards))
+        logged = state.fleet.card_watches.get(state.fleet.row(node_id))
+        last = self._unlogged.pop(node_id, None)
+        if last and last.watch is logged and _is_repeated(state, last, report):
+            return self._defer(last._replace(report=report), now_ms)
         watch = build_watch(state, report)
         if watch is None:
             return False
-        row = state.fleet.row(node_id)
-        logged = state.fleet.card_watches.get(row)
-        if logged is None:
-            return self._hurry(report)
-        if state.rules.added_card_memory:
-            uses = add_uses(state, logged, list_gpu_rows(state, node_id))
-            logged = replace(logged, uses=tuple(uses))
         # A registration drops the readings of the numbers that now name other cards.
-        is_same_cards = len(watch.readings) == len(logged.readings)
-        if previous and is_same_cards and previous.read_ms < _last_start_ms(logged):
-            return self._hurry(previous, report)
-        if not is_same_cards or _outline(watch) != _outline(logged):
+        if logged is None or len(watch.readings) != len(logged.readings):
+            return self._hurry(report)
+        rows = list_gpu_rows(state, node_id) if state.rules.added_card_memory else []
+        expected = replace(logged, uses=tuple(add_uses(state, logged, rows)))
+        if last and last.is_changed and last.report.read_ms < _last_start_ms(expected):
+            return self._hurry(last.report, report)
+        if _outline(watch) != _outline(expected):
             return self._hurry(report)
         changed = _changed_devices(logged, watch)
-        if changed:
-            self._unlogged[node_id] = report
-        has_room = any(state.fleet.device_used.item(row, each) < DEVICE_UNITS for each in changed)
+        used = state.fleet.device_used[state.fleet.row(node_id)]
+        has_room = any(used[device] < DEVICE_UNITS for device in changed)
         is_news = has_room or _processes(watch) != _processes(logged)
-        age_ms = now_ms - (logged.until_ms - report.valid_ms)
-        if age_ms > (heartbeats.NODE_INTERVAL_MS if is_news else report.valid_ms // 2):
-            self._routine[node_id] = [report]
-        return False
+        return self._defer(_Unlogged(report, logged, bool(changed), is_news), now_ms)
 
     def pop_due(self, now: float) -> list[ReportCards]:
         """Remove and return the reports for one entry."""
@@ -86,11 +90,33 @@ class CardReports:
             due += _pop_oldest(self._routine)
         return due
 
+    def _defer(self, unlogged: _Unlogged, now_ms: int) -> bool:
+        report = unlogged.report
+        self._unlogged[report.node_id] = unlogged
+        age_ms = now_ms - (unlogged.watch.until_ms - report.valid_ms)
+        if age_ms > (heartbeats.NODE_INTERVAL_MS if unlogged.is_news else report.valid_ms // 2):
+            self._routine[report.node_id] = [report]
+        return False
+
     def _hurry(self, *reports: ReportCards) -> bool:
         queued = self._urgent.setdefault(reports[0].node_id, [])
         queued += reports
         del queued[_URGENT_PER_NODE_MAX - 1 : -1]
         return True
+
+
+def _is_repeated(state: State, last: _Unlogged, report: ReportCards) -> bool:
+    """Return whether a report must compare as the last one did, which saves most of a heartbeat's cost."""
+    is_settled = all(use.is_closed for use in last.watch.uses if use.ended_ms)
+    if last.watch.withheld or not is_settled or last.report.cards != report.cards:
+        return False
+    table = state.allocations
+    return all(
+        max(table.get(row, "granted_ms"), table.get(row, "devices_changed_ms"))
+        < last.report.read_ms
+        for row in table.supplier_index.rows(state.fleet.row(report.node_id))
+        if table.get(row, "devices")
+    )
 
 
 def _last_start_ms(watch: CardsWatched) -> int:

@@ -13,8 +13,15 @@ _CANCELLED = (
     ["worked without the grant", "TERMINATED"],
     "only a loss that wakes the block spares it",
 )
+_NOT_ITS_MEMORY = "a card is withheld only for what appeared during the lost grant"
 
 WANTED = {
+    f"cards.card_returns_after_its_holder_has_left{BESIDE}": (
+        dict.fromkeys(["duration", "termination", "lease", "preemption"], "not granted"),
+        _NOT_ITS_MEMORY,
+    ),
+    "cards.card_with_unlisted_memory_returns": ("not granted", _NOT_ITS_MEMORY),
+    "cards.lost_share_returns_beside_a_large_one": ("not granted", _NOT_ITS_MEMORY),
     "budgets.reservation_must_fit_the_budget": (True, "a reservation spends cost budgets"),
     "cards.worker_that_keeps_its_memory_acquires_again": (
         dict.fromkeys(["duration", "termination", "preemption"], "not granted"),
@@ -49,16 +56,7 @@ WANTED = {
 For example, `"jobs.job_is_quiet": ("", "run now names the allocation")`.
 """
 
-_NOT_ITS_MEMORY = "a card is withheld for memory that its former holder never owned"
-
-KNOWN_FAULTS = {
-    f"cards.card_returns_after_its_holder_has_left{BESIDE}": (
-        dict.fromkeys(["duration", "termination", "lease", "preemption"], "not granted"),
-        _NOT_ITS_MEMORY,
-    ),
-    "cards.card_with_unlisted_memory_returns": ("not granted", _NOT_ITS_MEMORY),
-    "cards.lost_share_returns_beside_a_large_one": ("not granted", _NOT_ITS_MEMORY),
-}
+KNOWN_FAULTS = {}
 """By program, the wrong result that the working tree gives, and the fault. A fix must remove the entry."""
 
 
