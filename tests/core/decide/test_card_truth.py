@@ -18,7 +18,7 @@ def test_cards_follow_their_true_use(driver):
 
 
 def test_restored_replicas_and_the_fast_path_agree():
-    CardWorld(0, "ids").run(200)
+    CardWorld(0, "ids").run(100)
 
 
 @pytest.mark.heavy

@@ -5,7 +5,7 @@ uses only each process's owner, which no reading shows.
 """
 
 import math
-import random
+import random  # noqa: TID251 - seeded
 from collections import Counter
 from dataclasses import dataclass, field
 
