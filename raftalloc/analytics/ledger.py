@@ -6,7 +6,7 @@ The consumption side assigns that total to accounts, with a payer, workflow and 
     used             allocated; charged to the agent, its type and all ancestor quotas
     reserved         unused part of an open reservation; charged to its owner, as in Slurm
     idle             free on a ready node or provider
-    out_of_service   free on a cordoned, draining or lost one
+    out_of_service   free on a cordoned, draining or lost one, or on a cordoned or withheld GPU
 
 Amounts are exact integers in unit-ms: one canonical unit for one millisecond. The two sides are
 summed independently, by supplier and by holder, so that a difference exposes an error in either.

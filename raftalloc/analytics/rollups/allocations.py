@@ -15,8 +15,10 @@ import numpy as np
 from raftalloc.analytics.ledger import DRAWN, MIGRATION, REQUESTED
 from raftalloc.analytics.rollups import measures
 from raftalloc.analytics.rollups.batch import BatchDecoder
+from raftalloc.analytics.rollups.closed_cards import ClosedCards
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import (
+    AMOUNT,
     AT,
     Array,
     Columns,
@@ -45,7 +47,9 @@ from raftalloc.analytics.rollups.measures import (
 from raftalloc.analytics.rollups.migrations import Migrations
 from raftalloc.analytics.rollups.reservations import Draw, Reservations
 from raftalloc.analytics.rollups.spans import count_spans
+from raftalloc.analytics.rollups.supply import UNREADY
 from raftalloc.core.model.events import DURATION_ENDED, PREEMPTED, Detached, Resized
+from raftalloc.core.model.quantities import GPU
 
 NUMBERS: Final = (
     "allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "reservation_id", "priority",
@@ -85,6 +89,8 @@ class Allocations:
         self._live |= {name: np.zeros(0, np.int32) for name in _CODES}
         self._live |= {name: np.zeros(0, np.bool_) for name in (_IS_CHARGED, END_IMPOSED)}
         self._postings: list[Columns] = []
+        self._on_cordoned: list[Columns] = []
+        self.cards = ClosedCards()
         self._ended_periods: list[Columns] = []
         self.migrations = Migrations()
         self.victims: set[int] = set()
@@ -275,6 +281,11 @@ class Allocations:
         columns = take(self._live, rows) | {"reservation_id": np.zeros(len(rows), np.int64)}
         self._post(columns, at_ms, sign)
 
+    def post_on_cordoned(self, node_id: str, at_ms: int, sign: int) -> None:
+        """Take back (-1) or restore (+1) what a node's allocations have of its cordoned GPUs."""
+        is_on_node = self._live["node_id"] == self._names[node_id]
+        self._post_on_cordoned(take(self._live, is_on_node), at_ms, sign)
+
     def waits(self) -> dict[int, int]:
         """Return the time that each allocation waited, if it did. A snapshot does not record this."""
         waited = take(self._live, self._live["waited_ms"] > 0)
@@ -300,6 +311,9 @@ class Allocations:
 
     def settle(self, facts: Facts) -> None:
         """Turn the changes since the last call into facts, and into draws from reservations."""
+        for parts in self._on_cordoned:
+            facts.add_columns(UNREADY, parts, parts[AMOUNT])
+        self._on_cordoned = []
         if not self._postings:
             return
         postings = concatenate(self._postings)
@@ -458,6 +472,7 @@ class Allocations:
         )
 
     def _post(self, rows: Columns, at_ms: Array | int, sign: int) -> None:
+        self._post_on_cordoned(rows, at_ms, sign)
         rows = self.migrations.without_shared(rows, self._names)
         rows = self.migrations.without_owners(rows, self._names)
         is_charged = rows[_IS_CHARGED]
@@ -465,6 +480,26 @@ class Allocations:
         posting[AT] = np.broadcast_to(at_ms, len(is_charged))
         posting["sign"] = np.full(len(is_charged), sign)
         self._postings.append(posting if is_charged.all() else take(posting, is_charged))
+
+    def _post_on_cordoned(self, rows: Columns, at_ms: Array | int, sign: int) -> None:
+        """Take the units that allocations have on cordoned GPUs off those that are out of service."""
+        cordons, names = self.cards.cordons, self._names
+        if not cordons:
+            return
+        is_chosen = np.isin(rows["node_id"], names.encode(cordons)) & rows[_IS_CHARGED]
+        if not is_chosen.any():
+            return
+        chosen = {name: rows[name][is_chosen] for name in ("node_id", "devices", "demand", "sites")}
+        chosen[AT] = np.broadcast_to(at_ms, len(is_chosen))[is_chosen]
+        units = []
+        for node, devices in zip(
+            chosen["node_id"].tolist(), chosen["devices"].tolist(), strict=True
+        ):
+            cordoned = cordons[names.decoded[node]].devices
+            units.append(sum(n for device, n in names.decoded[devices] if int(device) in cordoned))
+        chosen[AMOUNT] = -sign * np.array(units, np.int64)
+        parts, _ = self._split(chosen)
+        self._on_cordoned.append(take(parts, parts[KIND] == names[GPU]))
 
     def _pass_draws(self, postings: Columns) -> None:
         drawn = take(postings, postings["reservation_id"] > 0)
@@ -480,7 +515,7 @@ class Allocations:
     def _split(self, rows: Columns) -> tuple[Columns, Array]:
         """Return a row for each kind of each allocation, with its supply labels, and the amounts."""
         origins, kinds, amounts = self._split_demands(rows["demand"])
-        wanted = (AT, "granted_ms", "sign", AGENT, WORKFLOW, PATH, CAUSE)
+        wanted = (AT, AMOUNT, "granted_ms", "sign", AGENT, WORKFLOW, PATH, CAUSE)
         parts = {name: rows[name][origins] for name in wanted if name in rows}
         _, positions, sites = _flatten(self._names, rows["sites"])
         for field, name in enumerate((NODE, NODE_CLASS, POOL)):

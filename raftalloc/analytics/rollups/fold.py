@@ -19,6 +19,7 @@ from raftalloc.analytics.rollups.capacity.limits import LimitEvent
 from raftalloc.analytics.rollups.capacity.needs import rejected_requests
 from raftalloc.analytics.rollups.capacity.tracker import CapacityTracker
 from raftalloc.analytics.rollups.chunks import ChunkStore
+from raftalloc.analytics.rollups.closed_cards import CardEvent
 from raftalloc.analytics.rollups.demand import Demand
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import Array, Frame, Names, pack, unpack
@@ -46,6 +47,7 @@ from raftalloc.core.model.events import (
     LeaderTook,
     NodeMeasured,
     NodeRegistered,
+    NodeRemoved,
     Preempting,
     Prioritized,
     Queued,
@@ -71,7 +73,7 @@ _SPARE_NAMES: Final = 100_000
 """Growth of the dictionary at which the values that are no longer used are removed."""
 _BATCHED: Final = (Granted, Renewed, Ended)
 _SINGLE: Final = (
-    *get_args(SupplyEvent | ReservationEvent | ActivityEvent),
+    *get_args(CardEvent | SupplyEvent | ReservationEvent | ActivityEvent),
     *(RetentionSuspended, TimeConfirmed, PricesSet, RulesSwitched),
     *(Queued, Prioritized, Withdrawn, Preempting, Spared, Resized, Detached),
     *(QuotaSet, QuotaDeleted, LeaderTook),
@@ -183,7 +185,7 @@ class Fold:
     def apply(self, events: Sequence[Event]) -> None:
         """Apply the rare events of one entry."""
         changes_labels = any(map(self._changes_labels, events))
-        if changes_labels:
+        if changes_labels or any(map(self.allocations.cards.changes_cordons, events)):
             self.flush()
         for event in events:
             self._apply_event(event)
@@ -267,6 +269,7 @@ class Fold:
                 "skipped": self.skipped,
                 "capacity": self.capacity.save(),
                 "migrations": self.allocations.migrations.save(),
+                "cards": self.allocations.cards.save(),
                 "victims": sorted(self.allocations.victims),
                 "allocations": self.allocations.save().pack(),
                 **{name: part.save() for name, part in self._parts().items()},
@@ -282,6 +285,8 @@ class Fold:
         self._rename(Frame.unpack(saved["allocations"]))
         self.allocations.migrations.load(saved.get("migrations", {}))
         self.allocations.victims = set(saved.get("victims", ()))
+        if "cards" in saved:
+            self.allocations.cards.load(saved["cards"])
         for name, part in self._parts().items():
             part.load(saved[name])
         if capacity := saved.get("capacity"):
@@ -394,6 +399,18 @@ class Fold:
                 self.supply.apply(at_ms, event, facts)
             case _:
                 pass
+        if isinstance(event, CardEvent | NodeRegistered | NodeRemoved):
+            self._apply_to_cards(event)
+
+    def _apply_to_cards(self, event: CardEvent | NodeRegistered | NodeRemoved) -> None:
+        cards, node_id = self.allocations.cards, event.node_id
+        changes_cordons = cards.changes_cordons(event)
+        if changes_cordons:
+            self.allocations.post_on_cordoned(node_id, self.now_ms, -1)
+        cards.apply(event, self.capacity.inventory.fleet.find(node_id))
+        if changes_cordons:
+            self.allocations.post_on_cordoned(node_id, self.now_ms, +1)
+        self.supply.close_cards(self.now_ms, node_id, cards.units(node_id), self.facts)
 
     def _reveals_past(self, event: Event) -> bool:
         """Return whether an event may show that the estimated opening state was wrong."""

@@ -167,6 +167,9 @@ def _opening_events(state: State, index: int) -> Iterator[Event]:
         yield NodeStateChanged(registered.node_id, fleet.states[row])
         if report := fleet.load_reports.by_row.get(row):
             yield report
+        yield from fleet.card_cordons[row].records if row in fleet.card_cordons else ()
+        if fleet.withheld_cards(row):
+            yield fleet.card_watches[row]
     for reservation_id, reservation in state.reservations.by_id.items():
         if reservation.index <= index:
             yield reservation.event

@@ -26,19 +26,20 @@ from raftalloc.core.model.events import (
     NodeRemoved,
     NodeStateChanged,
 )
-from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quantities import GPU, Vector
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 
 SupplyEvent = NodeRegistered | NodeStateChanged | NodeRemoved | NodeMeasured
 _CELL: Final = (NODE, NODE_CLASS, POOL, KIND)
-_UNREADY: Final = Measure("unready", is_level=True, dimensions=_CELL, wide=())
-"""The capacity that is not ready. It only serves to derive `out_of_service`, and is not stored."""
+UNREADY: Final = Measure("unready", is_level=True, dimensions=_CELL, wide=())
+"""The capacity that is not ready, plus the unallocated units of the GPUs that are out of service. It
+only serves to derive `out_of_service`, and is not stored."""
 _FREE: Final = "free"
 _BALANCE_TERMS: Final = (
     (measures.CAPACITY, 1, 0),
     (measures.ALLOCATED, -1, 0),
     (measures.RESERVED, -1, 0),
-    (_UNREADY, 0, 1),
+    (UNREADY, 0, 1),
 )
 """Each measure's factor in the free and in the unready amount."""
 
@@ -48,6 +49,7 @@ class _Supplier(NamedTuple):
     capacity: Vector
     is_ready: bool = True
     shares: Vector = ()
+    closed_units: int = 0
 
 
 class FleetSupply:
@@ -73,6 +75,12 @@ class FleetSupply:
         else:
             self.suppliers[event.node_id] = new
 
+    def close_cards(self, at_ms: int, node_id: str, units: int, facts: Facts) -> None:
+        """Set the result of `ClosedCards.units` for a node."""
+        if (old := self.suppliers.get(node_id)) and old.closed_units != units:
+            self.suppliers[node_id] = new = old._replace(closed_units=units)
+            facts.replace(at_ms, _levels(old), _levels(new))
+
     def post_levels(self, at_ms: int, sign: int, facts: Facts) -> None:
         """Take back (-1) or restore (+1) all levels."""
         for supplier in self.suppliers.values():
@@ -94,7 +102,7 @@ class FleetSupply:
             changes.append(opening)
         else:
             before_ms = -1
-        cells = aggregate(concatenate(changes), (_FREE, _UNREADY.name))
+        cells = aggregate(concatenate(changes), (_FREE, UNREADY.name))
         self._replay(cells, before_ms, facts)
 
     def _replay(self, changes: Columns, opening_ms: int, facts: Facts) -> None:
@@ -103,15 +111,15 @@ class FleetSupply:
         _, cells = factorize([changes[name] for name in _CELL], count)
         is_first = np.diff(cells, prepend=-1) != 0
         firsts = np.flatnonzero(is_first)
-        for name in (_FREE, _UNREADY.name):
+        for name in (_FREE, UNREADY.name):
             # The running sum may wrap around, but the difference within a cell is exact.
             steps = changes[name].astype(np.int64)
             running = steps.cumsum()
             changes[name] = running - (running - steps)[firsts][cells]
         free = changes[_FREE]
-        is_unready = changes[_UNREADY.name] > 0
+        is_unready = changes[UNREADY.name] != 0
         for measure, level in (
-            (measures.OUT_OF_SERVICE, np.maximum(free, 0) * is_unready),
+            (measures.OUT_OF_SERVICE, np.maximum(np.minimum(free, changes[UNREADY.name]), 0)),
             (measures.OVERDRAWN, np.maximum(-free, 0)),
         ):
             steps = np.where(is_first, level, np.diff(level, prepend=0))
@@ -119,13 +127,18 @@ class FleetSupply:
             facts.add_columns(measure, take(changes, rows), steps[rows])
         del changes[AT]
         closing = take(changes, np.roll(is_first, -1) & ((free != 0) | is_unready))
-        self._balances = facts.names.frame(closing, (_FREE, _UNREADY.name))
+        self._balances = facts.names.frame(closing, (_FREE, UNREADY.name))
 
     def save(self) -> dict[str, Any]:
-        return {"suppliers": self.suppliers, "balances": self._balances.pack()}
+        # The previous release reads these records too, and knows only their first fields.
+        suppliers = {name: each[:-1] for name, each in self.suppliers.items()}
+        closed = {name: each[-1] for name, each in self.suppliers.items() if each.closed_units}
+        return {"suppliers": suppliers, "closed": closed, "balances": self._balances.pack()}
 
     def load(self, saved: Mapping[str, Any]) -> None:
         self.suppliers = {name: _Supplier(*each) for name, each in saved["suppliers"].items()}
+        for name, units in saved.get("closed", {}).items():
+            self.suppliers[name] = self.suppliers[name]._replace(closed_units=units)
         self._balances = Frame.unpack(saved["balances"])
 
 
@@ -137,8 +150,9 @@ def _levels(supplier: _Supplier | None) -> Sequence[Level]:
     for kind, capacity in supplier.capacity:
         labels = supply_labels(supplier.site, kind)
         levels.append((measures.CAPACITY, labels, capacity))
-        if not supplier.is_ready:
-            levels.append((_UNREADY, labels, capacity))
+        unready = 0 if supplier.is_ready else capacity
+        if unready := unready + (supplier.closed_units if kind == GPU else 0):
+            levels.append((UNREADY, labels, unready))
         if kind in shares:
             levels.append((measures.MEASURED, labels, capacity * shares[kind] // FULL_UTILIZATION))
             levels.append((measures.MEASURED_CAPACITY, labels, capacity))
@@ -151,5 +165,5 @@ def _balance_changes(facts: Facts) -> list[Columns]:
         if (columns := facts.columns(measure)) is not None:
             keys = {name: columns[name] for name in (*_CELL, AT)}
             amounts = columns[AMOUNT]
-            changes.append({**keys, _FREE: amounts * free, _UNREADY.name: amounts * unready})
+            changes.append({**keys, _FREE: amounts * free, UNREADY.name: amounts * unready})
     return changes
