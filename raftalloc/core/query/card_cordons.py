@@ -5,19 +5,22 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.columnar.columns import Mask
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.model.resources.card_identity import identify_cards
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import matching_nodes
+from raftalloc.core.query.withheld_cards import CARDS_NAMED_MAX
 from raftalloc.core.scheduler.feasibility import request_options
 from raftalloc.core.state.root import State
 
 CARD_CORDONED: Final = "CARD_CORDONED"
-CARDS_NAMED_MAX: Final = 8
 
 
 def list_cordoned(state: State) -> Iterator[tuple[int, int, str]]:
@@ -32,28 +35,33 @@ def list_cordoned(state: State) -> Iterator[tuple[int, int, str]]:
 
 
 def cordon_blockers(state: State, queued: Queued, view: TenantView | None) -> tuple[Blocker, ...]:
-    """Name the cordoned cards that a request could use, and count those beyond `CARDS_NAMED_MAX`."""
+    """Name the cordoned cards that a request could use."""
     fleet = state.fleet
     if not fleet.card_cordons:
         return ()
-    masks = [
-        matching_nodes(state, role)[:, None] & fleet.installed_mask(*role.cards)
-        for _, _, demand in request_options(state, queued)
-        if isinstance(demand, Demand)
-        for role, _ in demand.by_role(1)
-        if role.gpu
-    ]
-    usable = (
-        (fleet.ids[row], number)
+    usable = np.zeros(fleet.device_free.shape, np.bool_)
+    for _, _, demand in request_options(state, queued):
+        for role, _ in demand.by_role(1) if isinstance(demand, Demand) else ():
+            if role.gpu:
+                usable |= matching_nodes(state, role)[:, None] & fleet.installed_mask(*role.cards)
+    return name_cordoned_cards(state, usable, view, CARDS_NAMED_MAX)
+
+
+def name_cordoned_cards(
+    state: State, among: Mask, view: TenantView | None, named_max: int
+) -> tuple[Blocker, ...]:
+    """Describe the cordoned cards in a `(rows, devices)` mask. Count those beyond `named_max`."""
+    ids = state.fleet.ids
+    found = (
+        (ids[row], number)
         for row, device, number in list_cordoned(state)
-        if any(mask[row, device] for mask in masks)
-        and (view is None or view.sees_node(fleet.ids[row]))
+        if among[row, device] and (view is None or view.sees_node(ids[row]))
     )
     blockers = []
-    for node_id, number in islice(usable, CARDS_NAMED_MAX):
+    for node_id, number in islice(found, named_max):
         message = f"GPU {number} of node {node_id} is cordoned"
         blockers.append(Blocker(CARD_CORDONED, node_id, GPU, DEVICE_UNITS, 0, message=message))
-    if more := sum(1 for _ in usable):
+    if more := sum(1 for _ in found):
         message = f"{more} more of the suitable GPUs are cordoned"
         blockers.append(Blocker(CARD_CORDONED, "", "", more, 0, message=message))
     return tuple(blockers)

@@ -13,7 +13,7 @@ from raftalloc.core.model.rejections.messages import NODES_NAMED_MAX
 from raftalloc.core.model.rejections.record import UnreadyNode
 from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.filters import matching_nodes, members_when_empty, node_filters
+from raftalloc.core.placement.filters import matching_nodes, node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import members_per_node
 from raftalloc.core.placement.pools import usable_providers
@@ -66,7 +66,7 @@ def _could_serve(state: State, row: int, demand: Demand) -> bool:
             row in usable_providers(state, demand, kind) for kind, _ in demand.provider_parts
         )
     is_matching = demand.node_parts and matching_nodes(state, demand)[row]
-    return bool(is_matching and members_when_empty(state, demand, np.array([row])).any())
+    return bool(is_matching and _members_when_idle(state, demand, np.array([row])).any())
 
 
 def unready_for_reservation(state: State, command: Reserve) -> tuple[UnreadyNode, ...]:
@@ -77,6 +77,11 @@ def unready_for_reservation(state: State, command: Reserve) -> tuple[UnreadyNode
     end_ms = start_ms + command.duration_ms if command.duration_ms else FOREVER_MS
     nodes = 1 if command.nodes == ALL_NODES else command.nodes
     return _find(state, window_capacity(state, start_ms, end_ms), demand, nodes, per_node=1)
+
+
+def _members_when_idle(state: State, demand: Demand, rows: Column) -> Column:
+    """Leave out cordoned GPUs, which do not return with their node."""
+    return demand.fit.members_when_empty(state.fleet, rows, in_service=True)
 
 
 def _find(
@@ -112,7 +117,7 @@ def _count_on_nodes(
             mask &= (capacity.free >= state.fleet.matrix.capacity).all(axis=1)
     if capacity is None:
         rows = np.flatnonzero(mask)
-        return rows, members_when_empty(state, demand, rows)
+        return rows, _members_when_idle(state, demand, rows)
     for name, passes in node_filters(state, capacity, demand):
         if name != "state":
             mask &= passes

@@ -21,6 +21,7 @@ from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rejections import NO_CAPACITY, QUOTA_EXCEEDED, RESERVATION_EXHAUSTED
 from raftalloc.core.model.resources.gpu_models import requested_kind
+from raftalloc.core.query.card_cordons import name_cordoned_cards
 from raftalloc.core.query.explanation.explain import NO_DEVICE, NO_PROVIDER
 from raftalloc.core.query.holders import (
     HOLDERS_MAX,
@@ -235,13 +236,16 @@ def scan_holders(
 
 def _kept_cards(state: State, shortage: Shortage, view: TenantView | None) -> list[str]:
     fleet = state.fleet
-    if shortage.kind != GPU or shortage.quota or not fleet.card_watches:
+    if shortage.kind != GPU or shortage.quota or not (fleet.card_watches or fleet.card_cordons):
         return []
     is_counted = fleet.is_ready
     if shortage.suppliers:
         is_counted = is_counted & np.isin(np.arange(len(is_counted)), shortage.supplier_rows)
     among = is_counted[:, None] & fleet.model_mask(*shortage.cards)
-    return [each.message for each in name_kept_cards(state, among, view, HOLDERS_MAX)]
+    named = name_kept_cards(state, among, view, HOLDERS_MAX)
+    among = is_counted[:, None] & fleet.installed_mask(*shortage.cards)
+    named += name_cordoned_cards(state, among, view, HOLDERS_MAX)
+    return [each.message for each in named]
 
 
 def _still_held(

@@ -2,8 +2,17 @@
 
 import pytest
 
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, Cordon, SetQueue, Uncordon
+from raftalloc.core.model.commands import (
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    Cordon,
+    Origin,
+    SetQueue,
+    Uncordon,
+)
 from raftalloc.core.model.events import (
     Ended,
     Granted,
@@ -20,8 +29,10 @@ from raftalloc.core.model.rules import RULES_13, RULES_14
 from raftalloc.core.query import views
 from raftalloc.core.query.card_cordons import CARD_CORDONED, notes_after_uncordon
 from raftalloc.core.query.explanation.explain import explain_pending
+from raftalloc.core.query.unready_nodes import unready_for_request
 from raftalloc.core.state.fleet.card_cordons import ABSENT_MAX
 from raftalloc.server.convert.node_columns import build_page
+from tests.core.decide.test_former_holders import lose
 from tests.core.decide.test_withheld_cards import HOUR_MS, ask, holders, take_away, watched
 from tests.core.support.commands import allocate, code_of, node, reserve
 from tests.core.support.harness import Harness
@@ -219,6 +230,24 @@ def test_only_a_named_card_returns_while_it_is_withheld():
     assert (outcome.status, outcome.count) == (DONE, 1_000)
     assert cards_of(harness) == {"new": [1]}
     assert harness.state.fleet.closed_devices(0) == [0]
+
+
+def test_former_holder_does_not_regain_a_cordoned_card():
+    harness = watched(oracle=False)
+    lost = lose(harness)
+    harness.submit(Cordon("n", "0"))
+    ask(harness, "worker", lost_grants=lost)
+    assert holders(harness) == []
+    harness.submit(Uncordon("n", "0"))
+    assert holders(harness) == ["worker"]
+
+
+def test_refusal_advises_a_plain_uncordon_only_if_that_frees_a_card():
+    harness = Harness(box(1), Cordon("n"), oracle=False)
+    request = to_queued(harness.state, allocate(gpu=1_000), Origin())
+    assert unready_for_request(harness.state, request)
+    harness.submit(Cordon("n", "0"))
+    assert not unready_for_request(harness.state, request)
 
 
 def test_plain_uncordon_returns_the_cards_under_rules_13():

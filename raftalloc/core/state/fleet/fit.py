@@ -33,13 +33,17 @@ class Fit(NamedTuple):
         mask &= fleet.access_mask(self.admitted)
         return mask
 
-    def members_when_empty(self, fleet: Fleet, rows: Column) -> Column:
-        """Return the number of members that each of these nodes could hold if nothing ran on it."""
+    def members_when_empty(self, fleet: Fleet, rows: Column, *, in_service: bool = False) -> Column:
+        """Return the number of members that each of these nodes could hold if nothing ran on it.
+
+        Cordoned GPUs count, as they may return, unless `in_service` is set.
+        """
         members = np.full(len(rows), UNLIMITED_MEMBERS, np.int64)
         for column, amount in self.node_parts:
             members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
         if self.gpu:
-            devices = fleet.installed_mask(*self.cards)[rows].sum(axis=1)
+            mask = fleet.model_mask if in_service else fleet.installed_mask
+            devices = mask(*self.cards)[rows].sum(axis=1)
             if self.gpu < DEVICE_UNITS:  # A fraction cannot span two devices.
                 members = np.minimum(members, devices * (DEVICE_UNITS // self.gpu))
             else:

@@ -27,7 +27,7 @@ def test_card_is_out_of_service_in_every_view_until_it_is_returned(cli, text):
     assert "1 GPU out of service" in text("status")
     assert "OUT OF SERVICE" in text("usage")
     text("submit gpu=1 --duration 1h")
-    assert "gpu_models" not in text("submit gpu=1", Exit.FAILURE)
+    assert "GPU 3 of node box is cordoned" in text("submit gpu=1", Exit.FAILURE)
     assert "GPU 3 of node box is cordoned" in text("explain gpu=1", Exit.FAILURE)
     assert "`raftalloc node uncordon box --gpu 3` returns it" in text("node uncordon box")
     assert "granted" in text("whatif 'uncordon box --gpu 3' 'submit gpu=1'")
