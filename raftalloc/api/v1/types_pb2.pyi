@@ -770,7 +770,8 @@ class Holders(_message.Message):
     @_builtins.property
     def kept_cards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Sentences on up to three of the GPUs that the process of a lost grant keeps, and then on the number
-        of the others. A caller with a scoped role is not told the process.
+        of the others. A caller with a scoped role is not told the process. The same follows for the
+        cordoned GPUs.
         """
 
     def __init__(
