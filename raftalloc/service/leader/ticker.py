@@ -199,6 +199,7 @@ class Ticker:
         if self._tracked_term:
             self._heartbeats.apply_events(applied.events, self._outages.serving_time())
             for event in filter_by_type(applied.events, NodeRemoved):
+                assert isinstance(event, NodeRemoved), "the filter selects by type"
                 self._cards.forget(event.node_id)
 
     def _on_applied(self, _applied: AppliedEntry) -> None:
