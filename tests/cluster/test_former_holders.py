@@ -14,7 +14,6 @@ from raftalloc.cli.local_cluster import LocalCluster
 from tests.agent.fake_nvml import SharedDriver
 from tests.cluster.stopping import stop
 from tests.cluster.support import COMMAND
-from tests.cluster.test_withheld_cards import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.heavy, pytest.mark.timeout(600)]
 
@@ -29,6 +28,12 @@ with SyncResourceManager() as manager:
     except Rejected as error:
         print(error, error.remedy)
 """
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not await condition():  # noqa: ASYNC110 - in other processes
+            await asyncio.sleep(0.2)
 
 
 @asynccontextmanager
@@ -74,7 +79,7 @@ async def workstation(directory):
         async def is_watched():
             return (await manager.client.events.read(reports)).events
 
-        await asyncio.wait_for(until(is_watched), 60)
+        await until(is_watched)
         yield SimpleNamespace(
             manager=manager, connect=connect, fill=fill, spawn=spawn, output_of=output_of
         )
@@ -94,7 +99,7 @@ async def until_process_is_named(box):
         nodes = await box.manager.client.fleet.list_nodes(fleet_pb2.ListNodesRequest())
         return nodes.nodes[0].devices[0].process
 
-    await asyncio.wait_for(until(names_process), 30)
+    await until(names_process)
 
 
 def test_worker_recovers_from_its_duration_and_a_termination_while_others_are_refused(tmp_path):

@@ -42,6 +42,16 @@ def test_cordoned_and_withheld_cards_are_out_of_service_until_they_are_returned(
     expect(cells(panel(main, "Capacity"), "Out of service")).to_have_text("2")
     expect(main).not_to_contain_text("Reserved")
 
+    waiting = site.submit("wide", resources={"gpu": 2000}, wait_ms=600_000)
+    expect(cells(site.visit("queue"), "Why it waits")).to_contain_text(
+        "GPU 2 of node box is withheld"
+    )
+    site.run(
+        client.allocator.terminate(
+            allocator_pb2.TerminateRequest(allocation_id=waiting, reason="test")
+        )
+    )
+
     main = site.visit("fleet")
     expect(cells(panel(main, "GPUs by model"), "Out of service")).to_have_text("2")
     expect(cells(panel(main, "Nodes"), "State").locator(".badge")).to_have_text(

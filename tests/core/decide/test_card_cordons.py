@@ -32,8 +32,7 @@ from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.unready_nodes import unready_for_request
 from raftalloc.core.state.fleet.card_cordons import ABSENT_MAX
 from raftalloc.server.convert.node_columns import build_page
-from tests.core.decide.test_former_holders import lose
-from tests.core.decide.test_withheld_cards import HOUR_MS, ask, holders, take_away, watched
+from tests.core.support.cards import HOUR_MS, ask, holders, lose, take_away, watched
 from tests.core.support.commands import allocate, code_of, node, reserve
 from tests.core.support.harness import Harness
 

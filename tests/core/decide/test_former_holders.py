@@ -23,28 +23,16 @@ from raftalloc.core.model.events import Ended, Granted, Preempting
 from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 from raftalloc.core.model.records import FITS_NOW, GRANTED, REJECTED
 from raftalloc.core.model.rules import RULES_13
-from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.servicers.shortages import add_to_queue
 from raftalloc.service.reads.forecast import forecast
-from tests.core.decide.test_withheld_cards import HOUR_MS, PYTHON, ask, holders, report, watched
+from tests.core.support.cards import HOUR_MS, PYTHON, ask, holders, lose, name, report, watched
 from tests.core.support.commands import allocate, node, reserve
 
 PREEMPTION = SetQueue(preemption=LOWER_PRIORITY, grace_ms=5_000, min_run_ms=0)
-
-
-def name(harness, allocation_id):
-    row, get = harness.state.allocations.row(allocation_id), harness.state.allocations.get
-    return (NamedGrant(allocation_id, get(row, "token"), get(row, "granted_ms")),)
-
-
-def lose(harness, **settings):
-    lost = name(harness, ask(harness, "worker", duration_ms=1_000, **settings))
-    harness.advance(1_000)
-    return lost
 
 
 def withheld(harness):

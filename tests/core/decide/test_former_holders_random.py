@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, MEDIUM, SetQueue, Terminate
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.scheduling.former_grants import NamedGrant
-from tests.core.decide.test_withheld_cards import HOUR_MS, report, watched
+from tests.core.support.cards import HOUR_MS, report, watched
 from tests.core.support.commands import allocate, node, quota, reserve
 
 AGENTS = "a", "b", "c"

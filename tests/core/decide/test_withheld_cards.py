@@ -13,7 +13,7 @@ from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, SetQueue, Terminate, Uncordon
 from raftalloc.core.model.events import Ended, Granted, Preempting
-from raftalloc.core.model.fleet.cards import CardFill, CardsWatched, ReportCards
+from raftalloc.core.model.fleet.cards import CardFill, CardsWatched
 from raftalloc.core.model.fleet.node_layers import CLUSTER_ATTRIBUTE
 from raftalloc.core.model.rules import RULES_12
 from raftalloc.core.query.explanation.explain import explain_pending
@@ -24,41 +24,19 @@ from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.service.leader.card_reports import CardReports
 from raftalloc.service.reads.forecast import forecast
 from raftalloc.telemetry.state_gauges import TABLES
+from tests.core.support.cards import (
+    HOUR_MS,
+    PYTHON,
+    VALID_MS,
+    ask,
+    holders,
+    reading,
+    report,
+    take_away,
+    watched,
+)
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import Harness
-
-VALID_MS = 600_000
-HOUR_MS = 3_600_000
-PYTHON = "process 7 (python)"
-
-
-def reading(harness, *units, age_ms=0):
-    cards = tuple(CardFill(n, each, PYTHON if each else "") for n, each in enumerate(units))
-    return ReportCards("n", cards, harness.now_ms - age_ms, VALID_MS)
-
-
-def report(harness, *units, age_ms=0):
-    harness.submit(reading(harness, *units, age_ms=age_ms))
-
-
-def watched(*setup, cards=1, oracle=True, **options):
-    harness = Harness(node("n", ("T4",) * cards, cpu=4_000), *setup, oracle=oracle, **options)
-    report(harness, *[0] * cards)
-    return harness
-
-
-def ask(harness, agent, **settings):
-    harness.submit(allocate(agent, **{"gpu": 1_000, "wait_ms": HOUR_MS} | settings))
-    return harness.state.next_id - 1
-
-
-def holders(harness):
-    return [grant.agent_id for grant in harness.live_grants()]
-
-
-def take_away(harness, agent="old", **settings):
-    harness.submit(Terminate(ask(harness, agent, **settings), "test"))
-
 
 ENDS = {
     "TERMINATED": ({}, lambda old: [Terminate(old, "test", grace_ms=5_000)]),
