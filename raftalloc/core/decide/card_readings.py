@@ -1,6 +1,7 @@
 """Judge a withheld GPU by what appeared or grew on it during each lost grant."""
 
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from raftalloc.core import work
@@ -98,7 +99,7 @@ def _update_use(
     if units < DEVICE_UNITS:
         counted = _counted_ids(use.earlier, reading.processes)
         # One that has left is remembered, since a holder that dies loses its lease only later.
-        if not set(counted) <= set(use.counted):
+        if any(pid not in use.counted for pid in counted):
             return replace(use, counted=counted)
     return use
 
@@ -115,7 +116,8 @@ def _update_lost(grant: LostGrant, reading: CardReading) -> LostGrant:
     use = _update_earlier(grant.use, reading)
     if grant.units == DEVICE_UNITS:
         return replace(grant, use=use)
-    has_left = not {each.pid for each in reading.processes}.issuperset(use.counted)
+    present = [each.pid for each in reading.processes]
+    has_left = any(pid not in present for pid in use.counted)
     use = replace(use, counted=_counted_ids(use.earlier, reading.processes))
     return replace(grant, use=use, exits_due=max(grant.exits_due - has_left, 0))
 
@@ -134,10 +136,14 @@ class _Neighbours:
         """Return whether they alone can account for what was added during a lost grant."""
         if not self.units or 100 * total_units(added) > SHARE_PERCENT_MAX * sum(self.units):
             return False
-        suspects = {each.pid for each in added} - {UNLISTED}
+        suspects = {each.pid: None for each in added if each.pid != UNLISTED}
         # A share whose process started before the lost grant does not explain another one.
-        older = [set(_counted_ids(use.earlier, now)) - suspects for use in self._uses]
-        explained = min(sum(map(bool, older)), len(set[int]().union(*older)))
+        older = [
+            [pid for pid in _counted_ids(use.earlier, now) if pid not in suspects]
+            for use in self._uses
+        ]
+        distinct = dict.fromkeys(chain.from_iterable(older))
+        explained = min(sum(map(bool, older)), len(distinct))
         return not grant.exits_due or len(suspects) <= len(self.units) - explained
 
 

@@ -59,7 +59,7 @@ def watch_after_end(state: State, event: Ended) -> CardsWatched | None:
 def _build_lost(state: State, watch: CardsWatched, event: Ended, use: CardUse) -> LostGrant:
     if event.reason != LEASE_EXPIRED:  # Its holder was alive, so an earlier exit was not its own.
         latest = (each.processes for each in watch.readings if each.device == use.device)
-        present = {each.pid for each in next(latest, ())}
+        present = [each.pid for each in next(latest, ())]
         use = replace(use, counted=tuple(pid for pid in use.counted if pid in present))
     row = state.allocations.row(event.allocation_id)
     token, units = state.allocations.get(row, "token"), state.allocations.get(row, "device_amount")

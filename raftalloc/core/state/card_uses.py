@@ -33,8 +33,8 @@ def add_uses(state: State, watch: CardsWatched, rows: Iterable[int]) -> list[Car
     """Return the watch's uses, with one for each watched GPU of these allocations."""
     table = state.allocations
     uses = list(watch.uses)
-    known = {(use.allocation_id, use.device) for use in uses if not use.ended_ms}
-    known_ids = {allocation_id for allocation_id, _ in known}
+    known = {(use.allocation_id, use.device): None for use in uses if not use.ended_ms}
+    known_ids = {allocation_id: None for allocation_id, _ in known}
     live_counts = Counter(device for _, device in known)
     for row in work.counted(rows, 5):
         allocation_id = table.get(row, "id")
@@ -77,7 +77,7 @@ def resume_uses(watch: CardsWatched, grant: Granted, lost_ids: Collection[int]) 
 
     Call this before they are removed from `watch.withheld`.
     """
-    devices = {int(device) for device, _ in grant.devices}
+    devices = [int(device) for device, _ in grant.devices]
     uses = list(watch.uses)
     for card in watch.withheld:
         lost = next((each for each in card.lost if each.allocation_id in lost_ids), None)
