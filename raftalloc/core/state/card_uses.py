@@ -42,8 +42,9 @@ def add_uses(state: State, watch: CardsWatched, rows: Iterable[int]) -> list[Car
             is_new = watch.devices >> device & 1 and (allocation_id, device) not in known
             if is_new and live_counts[device] < LIVE_USES_MAX:
                 live_counts[device] += 1
-                since = "devices_changed_ms" if allocation_id in known_ids else "granted_ms"
-                started_ms = max(table.get(row, since), table.get(row, "granted_ms"))
+                started_ms = table.get(row, "granted_ms")
+                if allocation_id in known_ids:
+                    started_ms = max(started_ms, table.get(row, "devices_changed_ms"))
                 holder = state.strings.text(table.get(row, "agent"))
                 _begin(watch, uses, CardUse(device, allocation_id, holder, started_ms))
     return uses
