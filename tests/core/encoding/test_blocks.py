@@ -21,6 +21,7 @@ from raftalloc.core.encoding.blocks import (
 from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.fingerprints import fingerprint, fingerprints
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Origin
+from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from tests.core.support import specimens
 from tests.core.support.walk import Walk
 from tools.support.choices import SeededRandom
@@ -90,7 +91,9 @@ def test_single_records_can_be_read_from_columns(batch):
 
 
 def test_different_commands_have_different_fingerprints():
-    base: Any = specimens.COMMANDS[0]
+    base: Any = dataclasses.replace(
+        specimens.COMMANDS[0], lost_grants=(NamedGrant(7, 3, 8_000),), same_process=True
+    )
     layout = COMMANDS.layouts[COMMANDS.type_ids[type(base)]]
     others = [
         base,

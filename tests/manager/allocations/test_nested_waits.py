@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -72,6 +73,8 @@ def under(run, embedded, tmp_path, monkeypatch):
     reports = []
     monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)
     monkeypatch.setattr(long_waits.WaitReporter, "report_later", report_and_record)
+    # This lasts as long as a wait for GPUs.
+    monkeypatch.setattr(long_waits.WaitReporter, "_report_kept_cards", AsyncMock())
     return lambda quotas, scenario: run(main(quotas, lambda each: scenario(each, reports)))
 
 
