@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftalloc.agent.devices import BUSY_PERCENT
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model.fleet.card_memory import DESKTOP_UNITS_MAX
-from raftalloc.core.model.fleet.cards import PROCESSES_MAX
+from raftalloc.core.model.fleet.cards import MEMORY_MIB_MAX, PROCESSES_MAX
 from raftalloc.core.model.quantities import DEVICE_UNITS
 
 if TYPE_CHECKING:
@@ -37,11 +37,13 @@ def _only_draws(gpu: Gpu) -> bool:
 
 def describe_fill(device: int, gpu: Gpu) -> fleet_pb2.CardFill:
     """Describe a card, with the largest process that computes on it, or else the largest that draws."""
+    # A driver can give impossible sizes, for which the cluster would refuse the whole heartbeat.
+    size_mib = min(max((gpu.memory_bytes or 0) >> 20, 1), MEMORY_MIB_MAX)
     fill = fleet_pb2.CardFill(
         device=device,
         units=filled_units(gpu),
-        memory_mib=(gpu.memory_bytes or 0) >> 20,
-        used_mib=gpu.memory_used_bytes >> 20,
+        memory_mib=size_mib,
+        used_mib=min(gpu.memory_used_bytes >> 20, size_mib),
         working=(gpu.busy_percent or 0) >= BUSY_PERCENT,
     )
     # Some drivers give the ID 0 to a process in another container.
@@ -49,7 +51,7 @@ def describe_fill(device: int, gpu: Gpu) -> fleet_pb2.CardFill:
         fill.processes.add(
             process_id=each.pid,
             name=each.name.encode(errors="replace").decode(),
-            used_mib=each.used_mib,
+            used_mib=each.used_mib if each.used_mib <= size_mib else 0,
             only_draws=each.pid not in gpu.process_ids,
         )
     computing = [each for each in gpu.processes if each.pid in gpu.process_ids]

@@ -29,10 +29,13 @@ def measure_share(pids: Collection[int], uuid: str, number: str) -> ShareUse | N
     gpu = next((each for each in devices.read_gpus([number]) if each.uuid == uuid), None)
     if gpu is None or not gpu.memory_bytes:
         return None
+    card_mib = gpu.memory_bytes >> 20
     sizes = [
-        each.used_mib for each in gpu.processes if each.pid in pids and _is_confirmed(each.pid)
+        each.used_mib if each.used_mib <= card_mib else 0  # A driver can give impossible sizes.
+        for each in gpu.processes
+        if each.pid in pids and _is_confirmed(each.pid)
     ]
-    return ShareUse(sum(sizes), len(sizes), gpu.memory_bytes >> 20)
+    return ShareUse(sum(sizes), len(sizes), card_mib)
 
 
 def _is_confirmed(pid: int) -> bool:

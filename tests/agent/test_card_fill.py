@@ -5,6 +5,7 @@ import asyncio
 import pynvml
 import pytest
 
+from raftalloc.agent import card_share
 from raftalloc.agent import node as node_agent
 from raftalloc.agent.card_fill import describe_fill
 from raftalloc.agent.card_monitor import CardMonitor
@@ -150,6 +151,28 @@ def test_reading_lists_the_largest_processes_and_sums_the_rest(cards):
     assert [each.pid for each in fill.processes] == [UNLISTED, *range(5, 21)]
     assert fill.processes[0] == CardProcess(UNLISTED, 10)
     assert fill.processes[-1] == CardProcess(20, 20, only_draws=True, name="a??")
+
+
+@pytest.mark.parametrize(
+    ("values", "process_mib", "units"),
+    [
+        ({}, (1 << 44) - 2, [500, 0]),
+        ({}, 10_001, [500, 0]),
+        ({"used_mib": 1 << 43}, 4_000, [600, 400]),
+        ({"memory_mib": 1 << 43}, 1 << 42, [1, 0]),
+    ],
+)
+def test_impossible_size_does_not_spoil_the_report(cards, values, process_mib, units):
+    values = {"memory_mib": 10_000, "used_mib": 5_000} | values
+    cards[:] = [Card("GPU-a", pids=(7,), process_details=[(7, "a", process_mib)], **values)]
+    (fill,) = parse_fills("fills", fleet_pb2.NodeUse(fills=[describe_fill(0, *measure_gpus())]))
+    assert [each.units for each in fill.processes] == units
+
+
+def test_impossible_size_is_not_charged_to_a_share(cards, monkeypatch):
+    monkeypatch.setattr(card_share, "_is_confirmed", lambda _: True)
+    cards[:] = [Card("GPU-a", pids=(7, 8), process_details=[(7, "a", 1 << 43), (8, "b", 500)])]
+    assert card_share.measure_share((7, 8), "GPU-a", "0").used_mib == 500
 
 
 def test_agent_takes_the_first_reading_when_it_registers(manager, cards):

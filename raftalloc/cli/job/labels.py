@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.labels import PROJECT_LABEL
 from raftalloc.cli.job.script import find_script
 from raftalloc.client.handles.holders import format_age
+from raftalloc.core.model.default_agents import PROGRAM_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import allocator_pb2, types_pb2
 
 USER: Final = "run.user"
-PROGRAM: Final = "run.program"
+PROGRAM: Final = PROGRAM_LABEL
 SCRIPT: Final = "run.script"
 _LABELS_MAX: Final = 16
 _LENGTH_MAX: Final = 64

@@ -8,6 +8,7 @@ from raftalloc.core import work
 from raftalloc.core.model.fleet import card_memory
 from raftalloc.core.model.fleet.card_memory import added_work, total_units
 from raftalloc.core.model.fleet.cards import (
+    JOB_HOLDER,
     UNLISTED,
     CardFill,
     CardReading,
@@ -93,8 +94,9 @@ def _update_use(
         if reading.read_ms < use.ended_ms:
             return use
         # A process that appears after the first reading since the end is not the holder's.
-        added = [each.pid for each in added_work(use.earlier, reading.processes)]
-        own = tuple(pid for pid in added if not use.is_closed or pid in use.own)
+        own = tuple(
+            pid for pid in _left_behind(use, reading) if not use.is_closed or pid in use.own
+        )
         return replace(use, own=own, is_closed=True) if own else None
     if units < DEVICE_UNITS:
         counted = _counted_ids(use.earlier, reading.processes)
@@ -102,6 +104,17 @@ def _update_use(
         if any(pid not in use.counted for pid in counted):
             return replace(use, counted=counted)
     return use
+
+
+def _left_behind(use: CardUse, reading: CardReading) -> list[int]:
+    """Return the processes that may keep a released grant's memory. A little growth is a resident's."""
+    if use.holder == JOB_HOLDER:
+        return []
+    older = [UNLISTED, *(each.pid for each in use.earlier)]
+    added = added_work(use.earlier, reading.processes)
+    return [
+        each.pid for each in added if each.pid not in older or each.units >= card_memory.IDLE_UNITS
+    ]
 
 
 def _update_earlier(use: CardUse, reading: CardReading) -> CardUse:

@@ -31,6 +31,15 @@ def apply_watch(state: State, event: CardsWatched) -> None:
         waits.retry_all(state)
 
 
+def before_resize(state: State, row: int) -> None:
+    """Record an allocation's uses, since the resize would pass for the start of those without a record."""
+    node = state.allocations.get(row, "node")
+    watch = state.fleet.card_watches.get(node)
+    if watch and state.rules.added_card_memory and state.allocations.get(row, "devices"):
+        uses = tuple(card_uses.add_uses(state, watch, (row,)))
+        state.fleet.set_card_watch(node, replace(watch, uses=uses))
+
+
 def watch_after_end(state: State, event: Ended) -> CardsWatched | None:
     """Return the watch that follows an allocation's end, or None if it stays the same."""
     watch = state.fleet.card_watches.get(state.fleet.row(event.node_id))

@@ -8,6 +8,8 @@ PYTHON_AGENT: Final = "python"
 """A script's ID adds `-PROGRAM`."""
 HTTP_SUFFIX: Final = "-http"
 """It follows the principal, whose name can then select the quota."""
+PROGRAM_LABEL: Final = "run.program"
+"""It marks a job of `raftalloc run`, whatever its agent ID."""
 
 
 def is_default_agent(agent_id: str) -> bool:

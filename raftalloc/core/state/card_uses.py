@@ -1,7 +1,7 @@
 """Find the reading that came before each grant of a watched GPU.
 
-Granting records nothing. A grant gets its `CardUse` at its node's next report, or when it ends, and the
-stored reading is then still the last one that was logged before it.
+Granting records nothing. A grant gets its `CardUse` at its node's next report, or when it ends or is
+resized, and the stored reading is then still the last one that was logged before it.
 """
 
 from collections import Counter
@@ -10,14 +10,23 @@ from dataclasses import replace
 from typing import Final
 
 from raftalloc.core import work
+from raftalloc.core.model.default_agents import PROGRAM_LABEL
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.fleet.card_memory import rebase
-from raftalloc.core.model.fleet.cards import CardsWatched, CardUse, WithheldCard
+from raftalloc.core.model.fleet.cards import (
+    JOB_HOLDER,
+    UNLISTED,
+    CardsWatched,
+    CardUse,
+    WithheldCard,
+)
+from raftalloc.core.state.allocations.indexes import decode_labels
 from raftalloc.core.state.root import State
 
 LIVE_USES_MAX: Final = 16
 """For any further share of one card, the card counts as having been empty."""
-_ENDED_USES_MAX: Final = 4
+ENDED_USES_MAX: Final = 8
+"""The released grants kept for one card: this many that left memory, and as many that await a reading."""
 
 
 def list_gpu_rows(state: State, node_id: str) -> list[int]:
@@ -34,7 +43,6 @@ def add_uses(state: State, watch: CardsWatched, rows: Iterable[int]) -> list[Car
     table = state.allocations
     uses = list(watch.uses)
     known = {(use.allocation_id, use.device): None for use in uses if not use.ended_ms}
-    known_ids = {allocation_id: None for allocation_id, _ in known}
     live_counts = Counter(device for _, device in known)
     for row in work.counted(rows, 5):
         allocation_id = table.get(row, "id")
@@ -42,11 +50,8 @@ def add_uses(state: State, watch: CardsWatched, rows: Iterable[int]) -> list[Car
             is_new = watch.devices >> device & 1 and (allocation_id, device) not in known
             if is_new and live_counts[device] < LIVE_USES_MAX:
                 live_counts[device] += 1
-                started_ms = table.get(row, "granted_ms")
-                if allocation_id in known_ids:
-                    started_ms = max(started_ms, table.get(row, "devices_changed_ms"))
-                holder = state.strings.text(table.get(row, "agent"))
-                _begin(watch, uses, CardUse(device, allocation_id, holder, started_ms))
+                started_ms = max(table.get(row, "granted_ms"), table.get(row, "devices_changed_ms"))
+                _begin(watch, uses, CardUse(device, allocation_id, _holder(state, row), started_ms))
     return uses
 
 
@@ -97,25 +102,40 @@ def _await_exit(card: WithheldCard) -> WithheldCard:
 
 
 def _limit_ended(uses: list[CardUse]) -> tuple[CardUse, ...]:
-    counts = Counter[int]()
+    counts = Counter[tuple[int, bool]]()
     kept = []
     for use in reversed(uses):
-        counts[use.device] += bool(use.ended_ms)
-        if not use.ended_ms or counts[use.device] <= _ENDED_USES_MAX:
+        counts[use.device, use.is_closed] += bool(use.ended_ms)
+        if not use.ended_ms or counts[use.device, use.is_closed] <= ENDED_USES_MAX:
             kept.append(use)
     return tuple(reversed(kept))
 
 
+def _holder(state: State, row: int) -> str:
+    labels = state.allocations.get(row, "labels")
+    if labels and PROGRAM_LABEL in dict(decode_labels(state.strings.text(labels))):
+        return JOB_HOLDER
+    return state.strings.text(state.allocations.get(row, "agent"))
+
+
 def _begin(watch: CardsWatched, uses: list[CardUse], new: CardUse) -> None:
-    """Append a use. It replaces the ended ones of its card, and continues its own holder's."""
-    ended = [use for use in uses if use.device == new.device and use.ended_ms]
-    previous = next((use for use in reversed(ended) if use.holder == new.holder), None)
-    replaced = [use for use in ended if use is previous or use.ended_ms <= new.started_ms]
+    """Append a use, which takes over what its holder has left on the card."""
+    held = [use for use in uses if use.device == new.device and use.holder == new.holder]
+    unread = next((use for use in reversed(held) if use.ended_ms and not use.is_closed), None)
     reading = next((each for each in watch.readings if each.device == new.device), None)
-    if previous and not previous.is_closed:
-        # Without a reading between the two grants, they count as one.
-        new = replace(previous, allocation_id=new.allocation_id, ended_ms=0)
-    elif reading and reading.read_ms <= new.started_ms:
-        earlier, own = (previous.earlier, previous.own) if previous else ((), ())
-        new = replace(new, earlier=rebase(earlier, reading.processes, own), own=own)
+    if reading and reading.read_ms <= new.started_ms:
+        new = replace(new, earlier=reading.processes)
+    if new.holder == JOB_HOLDER:
+        # The reading may still show the last job, whose unlisted memory would hide this one's.
+        sources = [replace(unread, own=(UNLISTED,))] if unread else []
+    else:
+        if unread:  # Without a reading between the two grants, they count as one.
+            new = replace(unread, allocation_id=new.allocation_id, ended_ms=0)
+        # Several processes can share an agent ID, and any of them may have asked.
+        sources = [use for use in held if use.own and use is not unread]
+    present = [UNLISTED, *(each.pid for each in (reading.processes if reading else ()))]
+    for use in work.counted(sources[::-1], 10):
+        own = tuple(pid for pid in dict.fromkeys((*new.own, *use.own)) if pid in present)
+        new = replace(new, earlier=rebase(use.earlier, new.earlier, use.own), own=own)
+    replaced = [use for use in held if use is unread or use.is_closed]
     uses[:] = [*(use for use in uses if use not in replaced), new]

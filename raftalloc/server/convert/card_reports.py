@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.fleet.cards import (
+    MEMORY_MIB_MAX,
     PROCESSES_MAX,
     UNLISTED,
     CardFill,
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import fleet_pb2
 
 PROCESS_NAME_MAX: Final = 40
-_MEMORY_MIB_MAX: Final = 1 << 30
 _PROCESS_ID_MAX: Final = (1 << 32) - 1
 
 
@@ -39,14 +39,14 @@ def _parse_processes(field: str, fill: fleet_pb2.CardFill) -> Processes:
     """Return the processes and the unlisted memory in thousandths, or nothing for a reporter of 0.13.0."""
     if not (fill.memory_mib or fill.used_mib or fill.processes or fill.working):
         return ()
-    size = validation.int_in_range(f"{field}.memory_mib", fill.memory_mib, 1, _MEMORY_MIB_MAX)
-    unlisted = validation.int_in_range(f"{field}.used_mib", fill.used_mib, 0, _MEMORY_MIB_MAX)
+    size = validation.int_in_range(f"{field}.memory_mib", fill.memory_mib, 1, MEMORY_MIB_MAX)
+    unlisted = validation.int_in_range(f"{field}.used_mib", fill.used_mib, 0, MEMORY_MIB_MAX)
     field += ".processes"
     validation.max_items(field, fill.processes, PROCESSES_MAX)
     processes = []
     for pid, each in sorted({each.process_id: each for each in fill.processes}.items()):
         validation.int_in_range(f"{field}.process_id", pid, 1, _PROCESS_ID_MAX)
-        mib = validation.int_in_range(f"{field}.used_mib", each.used_mib, 0, _MEMORY_MIB_MAX)
+        mib = validation.int_in_range(f"{field}.used_mib", each.used_mib, 0, MEMORY_MIB_MAX)
         unlisted -= mib
         processes.append(CardProcess(pid, _to_units(mib, size), each.only_draws, _clean(each.name)))
     return CardProcess(UNLISTED, _to_units(unlisted, size)), *processes

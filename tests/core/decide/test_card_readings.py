@@ -8,9 +8,10 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Terminate
 from raftalloc.core.model.fleet.cards import UNLISTED, CardFill, CardProcess, ReportCards
 from raftalloc.core.model.rules import RULES_13, RULES_14
-from raftalloc.core.state.card_uses import LIVE_USES_MAX
+from raftalloc.core.state.card_uses import ENDED_USES_MAX, LIVE_USES_MAX
 from raftalloc.service.leader import card_reports, heartbeats
 from raftalloc.service.leader.card_reports import CardReports
+from tests.core.support.card_world import JOB_TERMS
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -24,7 +25,7 @@ class Card:
     """A node with one card. Each step takes a second."""
 
     def __init__(self, *processes, unlisted=0, **options):
-        self.harness = Harness(node("n", ("T4",)), **options)
+        self.harness = Harness(node("n", ("T4",), cpu=4_000), **options)
         self.read(*processes, unlisted=unlisted)
 
     def reading(self, *processes, unlisted=0, works=False, age_ms=0):
@@ -50,6 +51,12 @@ class Card:
 
     def lose(self, allocation_id):
         self.harness.submit(Terminate(allocation_id, "test"))
+
+    def resize(self, allocation_id, **amounts):
+        self.harness.advance(1_000)
+        table = self.harness.state.allocations
+        token = table.get(table.row(allocation_id), "token")
+        self.harness.submit(commands.Resize(allocation_id, token, "a", tuple(amounts.items())))
 
     @property
     def withheld(self):
@@ -143,6 +150,93 @@ def test_memory_that_another_holder_left_does_not_count():
     card.read(JOB)
     card.lose(card.grant())
     assert card.read(JOB) == 0
+
+
+@pytest.mark.parametrize("is_read_between", [True, False])
+def test_cache_counts_after_other_holders_have_had_the_card(is_read_between):
+    card = Card()
+    card.harness.release(card.grant())
+    if is_read_between:
+        card.read(JOB)
+    for number in range(2 * ENDED_USES_MAX if is_read_between else 1):
+        card.harness.release(card.grant(f"b{number}"))
+    card.read(JOB)
+    card.lose(card.grant())
+    assert (card.read(JOB, works=True), card.read()) == (1_000, 0)
+
+
+@pytest.mark.parametrize("loser", [0, 1])
+def test_caches_of_two_workers_with_one_agent_id_both_count(loser):
+    card = Card()
+    first = card.grant("a", 500)
+    card.read(JOB)
+    second = card.grant("a", 500)
+    card.harness.release(first)
+    card.read(JOB)
+    card.read(JOB, NEIGHBOUR)
+    card.harness.release(second)
+    card.read(JOB, NEIGHBOUR)
+    card.lose([card.grant("a", 500), card.grant("a", 500)][loser])
+    assert (card.read(JOB, NEIGHBOUR, works=True), card.read(NEIGHBOUR)) == (500, 0)
+
+
+@pytest.mark.parametrize("has_ids", [True, False])
+def test_resident_that_grew_a_little_during_a_released_grant_is_not_the_holders(has_ids):
+    def read(units):
+        return card.read(replace(SERVER, units=units)) if has_ids else card.read(unlisted=units)
+
+    card = Card()
+    read(200)
+    card.harness.release(card.grant())
+    read(205)
+    read(400)
+    card.lose(card.grant())
+    assert read(400) == 0
+
+
+@pytest.mark.parametrize("is_read_between", [True, False])
+@pytest.mark.parametrize("jobs", [(0,), (1,), (0, 1)])
+def test_job_shares_no_process_with_another_grant_of_its_agent(jobs, is_read_between):
+    first, second = ({"terms": JOB_TERMS} if number in jobs else {} for number in range(2))
+    card = Card()
+    grant = card.grant(**first)
+    card.read(SERVER, NEIGHBOUR)
+    card.harness.release(grant)
+    if is_read_between:
+        card.read(SERVER)
+    card.lose(card.grant(**second))
+    assert (card.read(SERVER, JOB), card.read(SERVER)) == (1_000, 0)
+
+
+def test_unlisted_memory_of_the_last_job_does_not_hide_the_next_ones():
+    card = Card(unlisted=150)
+    grant = card.grant(terms=JOB_TERMS)
+    card.read(unlisted=800)
+    card.harness.release(grant)
+    card.lose(card.grant("b", terms=JOB_TERMS))
+    assert (card.read(unlisted=800), card.read(unlisted=150)) == (1_000, 0)
+
+
+def test_card_that_a_resize_adds_is_compared_with_the_reading_before_the_resize():
+    card = Card()
+    grant = card.harness.state.next_id
+    card.harness.submit(allocate("a", cpu=1_000))
+    card.read(SERVER)
+    card.resize(grant, cpu=1_000, gpu=1_000)
+    card.lose(grant)
+    assert (card.read(SERVER, JOB), card.read(SERVER)) == (1_000, 0)
+
+
+def test_card_that_a_resize_keeps_is_compared_with_the_reading_before_the_grant():
+    card = Card.__new__(Card)
+    card.harness = Harness(node("n", ("T4", "T4")))
+    card.read()
+    grant = card.grant()
+    late = card.reading(JOB)
+    card.resize(grant, gpu=2_000)
+    card.harness.submit(late)
+    card.lose(grant)
+    assert (card.read(JOB), card.read()) == (1_000, 0)
 
 
 def test_card_counts_as_having_been_empty_at_the_upgrade():

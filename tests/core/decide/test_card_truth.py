@@ -14,6 +14,9 @@ def test_cards_follow_their_true_use(driver):
     )
     for case in "kept card", "restarts", "returned beside a resident", "consecutive grants":
         assert counts[case], case
+    assert counts["back after another holder"]
+    assert counts["grown between grants"]
+    assert counts["started during a job"] or driver != "ids"
     assert counts["kept share"] or not driver.startswith("ids")
 
 

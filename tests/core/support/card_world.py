@@ -13,8 +13,10 @@ from raftalloc.agent.card_fill import describe_fill
 from raftalloc.agent.devices import Engine, Gpu, GpuProcess
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core.model.commands import Terminate, Tick
+from raftalloc.core.model.default_agents import PROGRAM_LABEL
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.fleet.cards import ReportCards
+from raftalloc.core.model.scheduling.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.server.convert.card_reports import parse_fills
 from raftalloc.service.leader.card_reports import CardReports
 from tests.core.support.commands import allocate, node
@@ -23,6 +25,7 @@ from tests.core.support.harness import Harness
 DRIVERS = ("ids", "ids without sizes", "no ids", "agent of 0.13.0")
 CARD_MIB = 24_000
 MEASURE_S, HEARTBEAT_S, RETURN_S = 3, 6, 10
+JOB_TERMS = PlacementSpec(labels=((PROGRAM_LABEL, "python"),))
 
 
 @dataclass(eq=False)
@@ -36,6 +39,7 @@ class Process:
     start: int
     end: float = math.inf
     works: bool = False
+    has_crept: bool = False
 
 
 @dataclass(eq=False)
@@ -47,8 +51,10 @@ class Grant:
     units: int
     start: int
     reading: int
+    is_job: bool
     end: float = math.inf
     next_reading: float = math.inf
+    will_release: bool = False
     is_lost: bool = False
     is_ambiguous: bool = False
     is_returned: bool = False
@@ -147,21 +153,30 @@ class CardWorld:
         card.processes.append(process)
 
     def _change_residents(self, card):
-        """A resident starts only where a reading separates it from the grants before and after it."""
+        """A resident starts or grows only where the readings can tell it from a holder's process."""
         if not self._chance(8):
             return
         running = card.running(self.now)
         resident = next((each for each in running if each.grant is None), None)
-        is_vacant = all(
-            each.end < self.sent_reading and (each.is_returned or not each.is_lost)
-            for each in card.grants
-        )
+        unsettled = [each for each in card.grants if not self._is_settled(each)]
+        is_vacant = not unsettled
         is_quiet = is_vacant and all(
             each.end < self.sent_reading for each in card.processes if each.grant
         )
         has_sizes = self.driver == "ids"
+        # Without sizes, its growth would pass for a part of a cache.
+        has_cache = any(each.grant and each.first_grant not in unsettled for each in running)
+        may_creep = resident and not resident.has_crept and (has_sizes or not has_cache)
         if resident and (is_quiet or has_sizes) and self._chance(8):
             resident.end = self.now
+        elif resident and is_quiet and resident.units < 250 and self._chance(2):
+            resident.units += 110
+            self.counts["grown between grants"] += resident.has_crept
+        elif may_creep and self._will_release(unsettled, resident):
+            resident.units, resident.has_crept = resident.units + 5, True
+        elif not resident and has_sizes and self._will_release(unsettled, None):
+            self._start(card, self.random.randrange(110, 250), None)
+            self.counts["started during a job"] += 1
         elif not resident and (is_quiet or (is_vacant and has_sizes)):
             self._start(card, self.random.randrange(110, 250), None)
             self.counts["residents"] += 1
@@ -169,36 +184,64 @@ class CardWorld:
             return
         card.resident_changed = self.now
 
+    def _is_settled(self, grant):
+        return grant.end < self.sent_reading and (grant.is_returned or not grant.is_lost)
+
+    def _will_release(self, unsettled, resident):
+        """Choose a card's only grant, for a resident to change during it. One starts only during a job."""
+        if len(unsettled) != 1:
+            return False
+        (grant,) = unsettled
+        if grant.units == 1_000 and self.now < grant.end and (resident or grant.is_job):
+            grant.will_release = True
+            return True
+        return False
+
     def _request(self, card):
+        if any(each.will_release and not self._is_settled(each) for each in card.grants):
+            return
         if card.resident_changed >= self.sent_reading or not self._chance(12):
             return
         # A holder that has released a card may have kept its memory, and then asks again.
         kept = [each for each in card.running(self.now) if _is_cache(each, self.now)]
+        is_visit = bool(kept) and self._chance(2)
+        kept = [] if is_visit else kept
+        is_job = not kept and self._chance(3)
         agent = kept[0].grant.agent if kept else f"a{self.random.randrange(3)}_{card.number}"
-        units = 1_000 if kept else self.random.choice(card.shares)
-        self.harness.submit(allocate(agent, gpu=units, gpu_models=(f"m{card.number}",)))
+        agent = "cli" if is_job else "visitor" if is_visit else agent
+        units = 1_000 if kept or is_visit else self.random.choice(card.shares)
+        terms = JOB_TERMS if is_job else NO_PLACEMENT_SPEC
+        self.harness.submit(
+            allocate(agent, gpu=units, gpu_models=(f"m{card.number}",), terms=terms)
+        )
         for event in self.harness.last_events(Granted):
-            grant = Grant(event.allocation_id, agent, units, self.now, self.sent_reading)
+            grant = Grant(event.allocation_id, agent, units, self.now, self.sent_reading, is_job)
             card.grants.append(grant)
             if kept:
+                self.counts["back after another holder"] += kept[0].grant is not card.grants[-2]
                 kept[0].grant = grant
                 self.counts["consecutive grants"] += 1
             elif not self._chance(6):
-                size = self.random.randrange(120, 7 * units // 10)
+                room = 1_000 - sum(each.units for each in card.running(self.now))
+                size = min(self.random.randrange(120, 7 * units // 10), room)
+                if size < 120:
+                    continue
                 self._start(card, size, grant, self.random.choice((0, 0, 1, 4)))
 
     def _end_grants(self, card):
         for grant in card.live(self.now):
             if not self._chance(self.random.choice((4, 60)) if grant.units == 1_000 else 30):
                 continue
-            grant.end, grant.is_lost = self.now, self._chance(2)
+            grant.end, grant.is_lost = self.now, not grant.will_release and self._chance(2)
             own = [each for each in card.processes if each.grant is grant]
             if grant.is_lost:
                 self.harness.submit(Terminate(grant.id, "test"))
                 stays_s = self.random.choice((0, 2, 25, 60))
             else:
                 self.harness.release(grant.id)
-                stays_s = math.inf if grant.units == 1_000 and self._chance(2) else 0
+                may_cache = grant.units == 1_000 and not grant.is_job and grant.agent != "visitor"
+                may_cache &= self.driver == "ids" or not grant.will_release
+                stays_s = math.inf if may_cache and self._chance(2) else 0
             for process in own:
                 process.end = self.now + (stays_s if process.start <= self.now else 0)
 
@@ -259,9 +302,21 @@ class CardWorld:
         )
 
     def _was_seen_before(self, card, process, grant):
-        """What appears during a holder's grant may also count against its next one."""
-        own = [each for each in card.grants if each.agent == grant.agent and not each.is_lost]
-        is_inherited = any(each.reading <= process.start < each.next_reading for each in own)
+        """What appears during a holder's grant may also count against its next one, or as a neighbour's."""
+        agents = [each.agent for each in (grant, *card.live(self.now))]
+        own = [
+            each
+            for each in card.grants
+            if each.agent in agents and not (each.is_lost or each.is_job)
+        ]
+        # If a neighbour's process counts, then this one may be the neighbour's instead.
+        starts = [
+            process.start,
+            *(each.start for each in card.running(self.now) if each.grant in card.live(self.now)),
+        ]
+        is_inherited = any(
+            each.reading <= start < each.next_reading for each in own for start in starts
+        )
         return self.driver == "ids" and process.start < grant.reading and not is_inherited
 
 

@@ -14,6 +14,10 @@ UNLISTED: Final = 0
 """The process ID of the memory that no listed process explains."""
 WHOLE_CARD: Final = -1
 """The process ID of all memory in use, in a reading that lists nothing else."""
+MEMORY_MIB_MAX: Final = 1 << 30
+"""The largest size that a reading may give."""
+JOB_HOLDER: Final = "(job)"
+"""The holder for all jobs of `raftalloc run`. Each starts new processes, and releases after they have gone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +93,10 @@ class CardUse:
     Attributes:
         device: The GPU's number on the node.
         allocation_id: The grant.
-        holder: Its agent ID.
+        holder: Its agent ID, or `JOB_HOLDER`.
         started_ms: When it got the GPU.
         earlier: The processes at the last reading before that. Without a reading, it is empty.
-        own: The processes that the holder's preceding grant left, which keep counting.
+        own: The processes that the holder's preceding grants left, which keep counting.
         counted: For a share, the processes that have appeared or grown.
         ended_ms: When it was released, or 0.
         is_closed: A reading since the release has fixed `own`.
