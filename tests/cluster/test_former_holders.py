@@ -3,12 +3,13 @@
 import asyncio
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
 
-from raftalloc import AllocationLost, ResourceManager
+from raftalloc import AllocationLost, Rejected, ResourceManager
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.agent.fake_nvml import SharedDriver
@@ -151,5 +152,37 @@ def test_worker_recovers_from_a_preemption_while_the_urgent_job_is_told_its_proc
             assert WITHHELD in log
             assert WENT_BACK in log
             assert log.endswith("urgent ran")
+
+    asyncio.run(scenario())
+
+
+def test_lost_card_is_only_for_its_own_thread_or_task_until_the_release(tmp_path):
+    async def scenario():
+        async with workstation(tmp_path) as box:
+            manager = box.manager
+
+            async def acquire():
+                return await manager.acquire(gpu=1)
+
+            async def take_away(gpu):
+                box.fill((4242, "/usr/bin/python3", 6_000))
+                await manager.terminate(gpu.id, reason="test")
+                await gpu.wait_lost()
+
+            def in_thread():
+                return asyncio.get_running_loop().run_in_executor(pool, asyncio.run, acquire())
+
+            # Each cell of a notebook is a task.
+            await take_away(await asyncio.create_task(acquire()))
+            with ThreadPoolExecutor(1) as pool, pytest.raises(Rejected, match="withheld"):
+                await in_thread()
+            gpu = await asyncio.create_task(acquire())
+
+            with pytest.raises(AllocationLost):  # noqa: PT012 - the block is the subject
+                async with gpu:
+                    await take_away(gpu)
+                    with pytest.raises(Rejected, match="withheld"):
+                        await asyncio.create_task(acquire())
+            await (await asyncio.create_task(acquire())).release()
 
     asyncio.run(scenario())

@@ -41,6 +41,7 @@ from raftalloc.core.model.scheduling.former_grants import NamedGrant
 from raftalloc.core.model.scheduling.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.throttling import throttle
 from raftalloc.core.quota.collection import UNUSED_MS
+from raftalloc.core.scheduler.capacity_waits.replacements import load_saved_request
 from raftalloc.core.state.reservations.definitions import find_definition
 from raftalloc.core.state.root import State
 from raftalloc.server.past_spending import list_incomplete
@@ -681,8 +682,8 @@ class Workload:
         return c.Uncordon(self.rng.choice(closed or NODES))
 
     def _take_cards_away(self) -> Iterator[c.Entry]:
-        """Watch every node, compete for the GPUs, and end some of their holders."""
-        yield self._entry(map(self.report_cards, NODES))
+        """Watch most nodes, compete for the GPUs, and end some of their holders."""
+        yield self._entry(map(self.report_cards, NODES[self.pick(0, 0, 1) :]))
         yield self._entry(
             c.Allocate(
                 f"{agent_type}_1",
@@ -701,6 +702,21 @@ class Workload:
         yield self._entry([c.Terminate(self.pick(0, *ids), "test")])
         if self.state.rules.former_holders:
             yield self._entry(self._as_former_holder() for _ in range(self.pick(1, 3)))
+            yield from self._move_regained_grant()
+
+    def _move_regained_grant(self) -> Iterator[c.Entry]:
+        """Let a former holder ask for a small share, and migrate it, perhaps to an unwatched node."""
+        agent_type = self.pick(*TYPES)
+        request = c.Allocate(f"{agent_type}_1", agent_type, "w", c.HIGH, (("gpu", 300),))
+        yield self._entry([replace(request, lost_grants=self._as_former_holder().lost_grants)])
+        allocations = self.state.allocations
+        ids = sorted(
+            allocations.get(row, "id")
+            for row in allocations.live_rows().tolist()
+            if load_saved_request(self.state, row).regained
+        )
+        if ids:
+            yield self._entry([c.Migrate(self.pick(*ids), "", self.period_or_zero())])
 
     def _as_former_holder(self) -> c.Allocate:
         """Return any request, but for GPUs, from a process that has lost some."""

@@ -1,14 +1,18 @@
 """Remember the GPU grants that this process has lost, so that its requests may have those cards again.
 
 The cluster withholds such a card while the process fills it. All managers of a process share the record.
+Until its handle is released, a grant counts only for its own thread or task, which may have given the card
+to a child process.
 """
 
 import os
 from collections import OrderedDict
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftalloc.client.rpc.callers import Caller, current_caller
 from raftalloc.core.model.quantities import DEVICE_UNITS, FORMER_GRANTS_MAX, GPU
 
 if TYPE_CHECKING:
@@ -29,8 +33,16 @@ class _Grant(NamedTuple):
         return cls(allocation.id, allocation.fencing_token, allocation.granted_ms)
 
 
-_LOST: Final[OrderedDict[_Grant, set[tuple[str, int]]]] = OrderedDict()
-"""The node and number of each card that may be withheld. Several threads use it, in single operations."""
+@dataclass(slots=True)
+class _Loss:
+    cards: set[tuple[str, int]]
+    """The node and number of each card that may be withheld."""
+    user: Caller | None
+    """The caller that has yet to release the handle."""
+
+
+_LOST: Final[OrderedDict[_Grant, _Loss]] = OrderedDict()
+"""Several threads use it, in single operations."""
 os.register_at_fork(after_in_child=_LOST.clear)
 _IS_FOR_OTHERS: Final = ContextVar("raftalloc_for_other_processes", default=False)
 
@@ -45,12 +57,18 @@ def for_other_processes() -> Iterator[None]:
         _IS_FOR_OTHERS.reset(token)
 
 
-def record_lost(allocation: types_pb2.Allocation) -> None:
+def record_lost(allocation: types_pb2.Allocation, user: Caller | None = None) -> None:
     """Remember a grant that has ended or may have. Only the latest `FORMER_GRANTS_MAX` are kept."""
     if allocation.devices and allocation.fencing_token:
-        _LOST.setdefault(_Grant.of(allocation), _cards(allocation))
+        _LOST.setdefault(_Grant.of(allocation), _Loss(_cards(allocation), user))
         if len(_LOST) > FORMER_GRANTS_MAX:
             _LOST.popitem(last=False)
+
+
+def record_release(allocation: types_pb2.Allocation) -> None:
+    """Let every thread and task name a grant, if it was lost."""
+    if _LOST and (loss := _LOST.get(_Grant.of(allocation))):
+        loss.user = None
 
 
 def forget(allocation: types_pb2.Allocation) -> None:
@@ -64,10 +82,10 @@ def forget_regained(allocations: Iterable[types_pb2.Allocation]) -> None:
     for allocation in allocations if _LOST else ():
         if allocation.resources.get(GPU, 0) < DEVICE_UNITS:
             continue
-        for grant, cards in _LOST.copy().items():
+        for grant, loss in _LOST.copy().items():
             if grant.granted_ms < allocation.granted_ms:
-                cards.difference_update(_cards(allocation))
-                if not cards:
+                loss.cards.difference_update(_cards(allocation))
+                if not loss.cards:
                     _LOST.pop(grant, None)
 
 
@@ -78,8 +96,10 @@ def name_lost_grants(request: allocator_pb2.AllocateRequest) -> None:
         return
     request.same_process = is_requeued
     del request.lost_grants[:]
-    for grant in list(_LOST.copy())[-FORMER_GRANTS_MAX:]:
-        request.lost_grants.add(**grant._asdict())
+    caller = current_caller()
+    for grant, loss in list(_LOST.copy().items())[-FORMER_GRANTS_MAX:]:
+        if (user := loss.user) is None or user.is_continued_by(caller):
+            request.lost_grants.add(**grant._asdict())
 
 
 def _needs_gpu(request: allocator_pb2.AllocateRequest) -> bool:

@@ -11,7 +11,9 @@ from raftalloc.core.state.root import State
 
 def before_grant(state: State, event: Granted) -> None:
     """Stop withholding the units that a grant regains. The rest of each card stays withheld."""
-    watch = state.fleet.card_watches[state.fleet.row(event.node_id)]
+    watch = state.fleet.card_watches.get(state.fleet.row(event.node_id))
+    if watch is None:
+        return
     watch = resume_uses(watch, event, event.wish.regained)
     granted = {int(device): units for device, units in event.devices}
     left = [

@@ -383,7 +383,7 @@ def _capacity(node: fleet_pb2.Node) -> Result:
         result["cards"] = [
             {
                 "model": card.model,
-                "free": _round(GPU, DEVICE_UNITS - device.used if is_ready else 0),
+                "free": _round(GPU, _free_units(device) if is_ready else 0),
                 **({"memory_gb": float(sizes[number])} if sizes else {}),
             }
             for number, (card, device) in enumerate(
@@ -391,6 +391,10 @@ def _capacity(node: fleet_pb2.Node) -> Result:
             )
         ]
     return result
+
+
+def _free_units(device: fleet_pb2.Device) -> int:
+    return 0 if device.cordoned else max(0, DEVICE_UNITS - device.used - device.withheld)
 
 
 def _round(kind: str, units: int) -> float:

@@ -302,6 +302,8 @@ class _SampledFork(Fork):
             return variates
         _, first, inverse = np.unique(saved, return_index=True, return_inverse=True)
         gangs = np.array([load_saved_request(self.state, row).gang_id for row in rows[first]])
+        # The members of a gang can have different saved requests.
+        gangs, first, inverse = np.unique(gangs[inverse], return_index=True, return_inverse=True)
         return np.where(gangs[inverse] > 0, variates[first][inverse], variates)
 
 

@@ -8,12 +8,15 @@ from raftalloc.api.v1 import allocator_pb2, queue_pb2
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.access.tenant_events import visible_event
 from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.evolve.former_holders import before_grant
 from raftalloc.core.model.commands import (
     BEST_FIT,
     HIGH,
     LOW,
     LOWER_PRIORITY,
     Cordon,
+    Drain,
+    Migrate,
     Origin,
     SetQueue,
     Terminate,
@@ -23,8 +26,14 @@ from raftalloc.core.model.events import Ended, Granted, Preempting
 from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 from raftalloc.core.model.records import FITS_NOW, GRANTED, REJECTED
 from raftalloc.core.model.rules import RULES_13
+from raftalloc.core.model.scheduling.placement_spec import (
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    PlacementSpec,
+)
 from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
+from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.servicers.shortages import add_to_queue
@@ -237,6 +246,66 @@ def test_draw_gets_its_reservations_card_again():
     ask(harness, "worker", lost_grants=lost, **draw)
     assert last_cards(harness) == [1]
     assert not withheld(harness)
+
+
+@pytest.mark.parametrize("drains", [True, False])
+def test_replacement_on_an_unwatched_node_has_regained_nothing(drains):
+    harness = watched(PREEMPTION, oracle=False)
+    lost = lose(harness)
+    report(harness, 830)
+    harness.advance(REPORT_WAIT_MS)
+    worker = ask(harness, "worker", priority=LOW, lost_grants=lost)
+    harness.submit(node("m", ("T4",)))
+    harness.submit(
+        Drain("n", harness.now_ms + 1_000, True) if drains else Migrate(worker, "m", 1_000)
+    )
+    *_, original, replacement = harness.events(Granted)
+    assert (original.wish.keeps_cards, original.wish.process) == (True, PYTHON)
+    saved = replacement.wish
+    assert (replacement.node_id, saved.regained, saved.keeps_cards, saved.process) == (
+        "m",
+        (),
+        False,
+        "",
+    )
+
+
+def test_grant_regains_nothing_on_an_unwatched_node():
+    harness = watched(oracle=False)
+    ask(harness, "worker", lost_grants=lose(harness))
+    harness.submit(node("m", ("T4",)))
+    before_grant(harness.state, replace(harness.events(Granted)[-1], node_id="m"))
+    assert len(harness.state.fleet.card_watches) == 1
+
+
+@pytest.mark.parametrize("lost_gpu", [1_000, 2_000])
+@pytest.mark.parametrize(("room", "moved"), [(1, []), (2, ["m", "m"])])
+def test_drain_keeps_a_gang_with_regained_cards_packed(lost_gpu, room, moved):
+    harness = watched(cards=2, oracle=False)
+    lost, terms = lose(harness, gpu=lost_gpu), PlacementSpec(gang_layout=GANG_STRICT_PACK)
+    ask(harness, "worker", count=2, gang=True, terms=terms, lost_grants=lost)
+    harness.submit(node("k", ("T4",)), node("m", ("T4",) * room))
+    harness.submit(Drain("n", harness.now_ms + 60_000, True))
+    assert [each.node_id for each in harness.events(Granted) if each.replaces] == moved
+
+
+def test_drain_keeps_a_gang_with_a_regained_card_spread():
+    harness = watched(oracle=False)
+    lost, terms = lose(harness), PlacementSpec(gang_layout=GANG_STRICT_SPREAD)
+    harness.submit(node("m", ("T4",) * 2))
+    ask(harness, "worker", count=2, gang=True, terms=terms, lost_grants=lost)
+    harness.submit(Drain("n", harness.now_ms + 60_000, True))
+    assert sorted(each.node_id for each in harness.live_grants()) == ["m", "n"]
+
+
+def test_gang_includes_the_replacement_of_a_member_that_regained_its_card():
+    harness = watched(cards=2, oracle=False)
+    member = ask(harness, "worker", count=2, gang=True, lost_grants=lose(harness, gpu=2_000))
+    harness.submit(node("m", ("T4",)))
+    harness.submit(Migrate(member, "m", 60_000))
+    allocations = harness.state.allocations
+    saved = allocations.get(allocations.row(member), "wish")
+    assert in_same_gangs(harness.state, [saved]).sum() == 3
 
 
 def test_retry_with_a_key_may_name_other_grants():

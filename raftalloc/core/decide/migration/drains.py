@@ -46,6 +46,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     end_time_ms,
 )
+from raftalloc.core.scheduler.gang_members import in_same_role
 from raftalloc.core.state.allocations.table import ColumnName
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
@@ -220,8 +221,7 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
     nodes = column(state, "node")  # The fleet row of each allocation row.
     domains = state.fleet.domains(terms.gang_key)  # The domain number of each fleet row.
     work.spend(50 + len(nodes) // 100)
-    # The members of a gang share one saved request (the column `wish`), which includes the gang's ID.
-    members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
+    members = np.flatnonzero(in_same_role(state, state.allocations.get(row, "wish")))
     others = members[members != row]
     if terms.gang_layout == GANG_STRICT_SPREAD:
         used_domains = domains[nodes[others]].tolist()

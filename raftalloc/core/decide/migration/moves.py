@@ -357,7 +357,7 @@ def _build_replacement(
     if requeue_spec_id:
         requeue_spec = decode_nested(RequeueSpec, state.strings.text(requeue_spec_id))
     if state.rules.gang_identity:  # Only the original's saved request has the gang's ID.
-        granted = replace(granted, wish=load_saved_request(state, row))
+        granted = replace(granted, wish=load_saved_request(state, row).without_regained())
     return replace(
         granted,
         expires_ms=expires_ms,

@@ -43,6 +43,10 @@ class SavedRequest:
         """The fewest members with which the gang can run, or 0 if this is not a gang member."""
         return (self.terms.gang_min or self.gang_size) if self.gang_size else 0
 
+    def without_regained(self) -> SavedRequest:
+        """Return the request without the fields that describe the cards of one grant."""
+        return replace(self, regained=(), keeps_cards=False, process="") if self.regained else self
+
 
 NO_SAVED_REQUEST: Final = SavedRequest()
 
