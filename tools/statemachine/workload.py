@@ -682,8 +682,8 @@ class Workload:
         return c.Uncordon(self.rng.choice(closed or NODES))
 
     def _take_cards_away(self) -> Iterator[c.Entry]:
-        """Watch most nodes, compete for the GPUs, and end some of their holders."""
-        yield self._entry(map(self.report_cards, NODES[self.pick(0, 0, 1) :]))
+        """Watch every node, compete for the GPUs, and end some of their holders."""
+        yield self._entry(map(self.report_cards, NODES))
         yield self._entry(
             c.Allocate(
                 f"{agent_type}_1",
@@ -715,8 +715,13 @@ class Workload:
             for row in allocations.live_rows().tolist()
             if load_saved_request(self.state, row).regained
         )
-        if ids:
-            yield self._entry([c.Migrate(self.pick(*ids), "", self.period_or_zero())])
+        if not ids:
+            return
+        allocation_id, target = self.pick(*ids), self.pick("", *NODES)
+        if target:  # A node that registers anew has no watch.
+            node = c.RegisterNode(target, False, (*self.cores(4), ("gpu", 2_000)), ("A", "B"))
+            yield self._entry([c.RemoveNode(target, True), node])
+        yield self._entry([c.Migrate(allocation_id, target, self.period_or_zero())])
 
     def _as_former_holder(self) -> c.Allocate:
         """Return any request, but for GPUs, from a process that has lost some."""
