@@ -1,16 +1,12 @@
 """A process names the GPU grants that it has lost in its later requests for GPUs."""
 
-import asyncio
 import os
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles import lost_grants
-from raftalloc.client.rpc.callers import current_caller
-from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 
 
@@ -76,45 +72,3 @@ def test_request_that_is_requeued_says_that_it_is_for_this_process():
     assert not request.same_process
     lost_grants.name_lost_grants(request)
     assert request.same_process
-
-
-@pytest.fixture
-def manager_thread():
-    thread = LoopThread()
-    yield thread
-    thread.stop()
-
-
-async def lose():
-    lost_grants.record_lost(grant(1), current_caller())
-
-
-async def ask():
-    return named()
-
-
-def test_other_threads_name_a_grant_only_after_its_release(manager_thread):
-    manager_thread.block_on(lose())
-    assert manager_thread.block_on(ask()) == [1]
-    with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(manager_thread.block_on, ask()).result() == []
-        lost_grants.record_release(grant(1))
-        assert pool.submit(manager_thread.block_on, ask()).result() == [1]
-
-
-def test_other_tasks_name_a_grant_only_after_its_task_has_ended(manager_thread):
-    async def cell():
-        await manager_thread.call(lose())
-        assert await manager_thread.call(ask()) == [1]
-        assert await asyncio.create_task(manager_thread.call(ask())) == []
-
-    asyncio.run(cell())
-    assert asyncio.run(manager_thread.call(ask())) == [1]
-
-
-def test_grant_of_a_blocking_call_counts_for_every_task_of_its_thread(manager_thread):
-    async def kernel():
-        manager_thread.block_on(lose())
-        assert await asyncio.create_task(manager_thread.call(ask())) == [1]
-
-    asyncio.run(kernel())

@@ -1,9 +1,9 @@
 """A worker keeps its memory on a fake driver, loses its grant and acquires again."""
 
 import asyncio
+import contextvars
 import os
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 
@@ -156,7 +156,7 @@ def test_worker_recovers_from_a_preemption_while_the_urgent_job_is_told_its_proc
     asyncio.run(scenario())
 
 
-def test_lost_card_is_only_for_its_own_thread_or_task_until_the_release(tmp_path):
+def test_lost_card_is_for_the_whole_process_unless_its_block_is_open(tmp_path):
     async def scenario():
         async with workstation(tmp_path) as box:
             manager = box.manager
@@ -169,20 +169,19 @@ def test_lost_card_is_only_for_its_own_thread_or_task_until_the_release(tmp_path
                 await manager.terminate(gpu.id, reason="test")
                 await gpu.wait_lost()
 
-            def in_thread():
-                return asyncio.get_running_loop().run_in_executor(pool, asyncio.run, acquire())
+            def beside():
+                return asyncio.create_task(acquire(), context=contextvars.Context())
 
-            # Each cell of a notebook is a task.
-            await take_away(await asyncio.create_task(acquire()))
-            with ThreadPoolExecutor(1) as pool, pytest.raises(Rejected, match="withheld"):
-                await in_thread()
-            gpu = await asyncio.create_task(acquire())
+            # A notebook's cells and a web server's requests have no block in common.
+            await take_away(await beside())
+            gpu = await beside()
 
             with pytest.raises(AllocationLost):  # noqa: PT012 - the block is the subject
                 async with gpu:
                     await take_away(gpu)
                     with pytest.raises(Rejected, match="withheld"):
-                        await asyncio.create_task(acquire())
-            await (await asyncio.create_task(acquire())).release()
+                        await beside()
+                    await take_away(await acquire())
+            await (await beside()).release()
 
     asyncio.run(scenario())

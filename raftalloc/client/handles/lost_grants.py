@@ -1,8 +1,7 @@
 """Remember the GPU grants that this process has lost, so that its requests may have those cards again.
 
 The cluster withholds such a card while the process fills it. All managers of a process share the record.
-Until its handle is released, a grant counts only for its own thread or task, which may have given the card
-to a child process.
+While its block is open, a grant counts only inside that block, which may have given the card to a child process.
 """
 
 import os
@@ -12,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.client.rpc.callers import Caller, current_caller
+from raftalloc.client.handles.nesting import is_in_block_of
 from raftalloc.core.model.quantities import DEVICE_UNITS, FORMER_GRANTS_MAX, GPU
 
 if TYPE_CHECKING:
@@ -37,8 +36,7 @@ class _Grant(NamedTuple):
 class _Loss:
     cards: set[tuple[str, int]]
     """The node and number of each card that may be withheld."""
-    user: Caller | None
-    """The caller that has yet to release the handle."""
+    has_open_block: bool
 
 
 _LOST: Final[OrderedDict[_Grant, _Loss]] = OrderedDict()
@@ -57,18 +55,18 @@ def for_other_processes() -> Iterator[None]:
         _IS_FOR_OTHERS.reset(token)
 
 
-def record_lost(allocation: types_pb2.Allocation, user: Caller | None = None) -> None:
+def record_lost(allocation: types_pb2.Allocation, *, has_open_block: bool = False) -> None:
     """Remember a grant that has ended or may have. Only the latest `FORMER_GRANTS_MAX` are kept."""
     if allocation.devices and allocation.fencing_token:
-        _LOST.setdefault(_Grant.of(allocation), _Loss(_cards(allocation), user))
+        _LOST.setdefault(_Grant.of(allocation), _Loss(_cards(allocation), has_open_block))
         if len(_LOST) > FORMER_GRANTS_MAX:
             _LOST.popitem(last=False)
 
 
 def record_release(allocation: types_pb2.Allocation) -> None:
-    """Let every thread and task name a grant, if it was lost."""
+    """Let requests outside its block name a grant, if it was lost."""
     if _LOST and (loss := _LOST.get(_Grant.of(allocation))):
-        loss.user = None
+        loss.has_open_block = False
 
 
 def forget(allocation: types_pb2.Allocation) -> None:
@@ -96,9 +94,8 @@ def name_lost_grants(request: allocator_pb2.AllocateRequest) -> None:
         return
     request.same_process = is_requeued
     del request.lost_grants[:]
-    caller = current_caller()
     for grant, loss in list(_LOST.copy().items())[-FORMER_GRANTS_MAX:]:
-        if (user := loss.user) is None or user.is_continued_by(caller):
+        if not loss.has_open_block or is_in_block_of(grant.allocation_id):
             request.lost_grants.add(**grant._asdict())
 
 

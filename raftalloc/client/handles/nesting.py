@@ -64,6 +64,13 @@ def tokens_of_blocks(agent_id: str) -> dict[int, int]:
     return {each.id: each.fencing_token for each in held if each.agent_id == agent_id}
 
 
+def is_in_block_of(allocation_id: int) -> bool:
+    """Return whether the current context has entered an allocation's block, even if it has been lost since."""
+    return any(
+        (tracker := each()) and tracker.message.id == allocation_id for each in _BLOCKS.get()
+    )
+
+
 def _open_blocks() -> list[AllocationTracker]:
     return [tracker for each in _BLOCKS.get() if (tracker := each()) and tracker.is_held]
 

@@ -32,7 +32,6 @@ from raftalloc.client.handles.replacements import (
     release_with_replacements,
 )
 from raftalloc.client.handles.states import Action
-from raftalloc.client.rpc.callers import current_caller
 from raftalloc.client.rpc.long_polls import long_poll_backoff
 from raftalloc.client.rpc.timers import loop_time
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
@@ -112,8 +111,7 @@ class AllocationTracker:
         """No renewal is sent before this loop time, even for a replacement."""
         self.is_holder = True
         """False for a handle that only lists an allocation, which may be another process's."""
-        self.user = current_caller() if message.devices else None
-        """The caller that got these GPUs, or has entered their block."""
+        self.has_block = False
         self.known_end = KnownEnd(self._ask_about_end, on_update)
 
     @property
@@ -312,7 +310,7 @@ class AllocationTracker:
         """Remember a grant whose cards may be withheld, before the program can ask for them again."""
         match event:
             case states.Ended() | states.Doubted() | states.ReleaseDeferred():
-                lost_grants.record_lost(old, self.user)
+                lost_grants.record_lost(old, has_open_block=self.has_block)
             case states.ReleaseEnded(error) if error:
                 lost_grants.record_lost(old)
             case states.Renewed(message) if self.is_held:

@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.base.shared_tasks import start_now
-from raftalloc.client.rpc.callers import Caller, current_caller, serve
 from raftalloc.client.rpc.fork import FORK_GUARD, forked_error
 from raftalloc.errors import InvalidRequest
 
@@ -75,7 +74,7 @@ class LoopThread:
             )
         running = threading.Lock()
         running.acquire()
-        job = self._submit(coroutine, lambda _: running.release(), is_blocking=True)
+        job = self._submit(coroutine, lambda _: running.release())
         try:
             running.acquire()
         except BaseException:
@@ -100,16 +99,12 @@ class LoopThread:
         FORK_GUARD.expect_exit(self._thread.native_id)
 
     def _submit[T](
-        self,
-        coroutine: Coroutine[Any, Any, T],
-        on_end: Callable[[_Job[T]], None],
-        *,
-        is_blocking: bool = False,
+        self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]
     ) -> _Job[T]:
         if not self.is_inherited:
             with self._lock:
                 if not self._is_stopped:
-                    job: _Job[T] = _Job(current_caller(is_blocking=is_blocking))
+                    job: _Job[T] = _Job()
                     self.loop.call_soon_threadsafe(job.start, coroutine, on_end)
                     return job
         coroutine.close()
@@ -129,8 +124,7 @@ class LoopThread:
 class _Job[T]:
     """A task on the thread. It starts and reports its end without waiting for the loop's next iteration."""
 
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
+    def __init__(self) -> None:
         self._results: list[T] = []
         self._errors: list[BaseException] = []
 
@@ -153,7 +147,6 @@ class _Job[T]:
     async def _run(
         self, coroutine: Coroutine[Any, Any, T], on_end: Callable[[_Job[T]], None]
     ) -> None:
-        serve(self._caller)
         try:
             self._results.append(await coroutine)
         except asyncio.CancelledError:

@@ -10,6 +10,7 @@ from raftalloc.core.model.fleet.card_memory import added_work, total_units
 from raftalloc.core.model.fleet.cards import (
     JOB_HOLDER,
     UNLISTED,
+    WHOLE_CARD,
     CardFill,
     CardReading,
     CardsWatched,
@@ -26,6 +27,8 @@ from raftalloc.core.state.root import State
 
 SHARE_PERCENT_MAX: Final = 125
 """How much of their size the live shares of a card are expected to fill at most."""
+_CONTEXT_UNITS: Final = 10
+"""Without process IDs, growth of this size may be a new process with little more than a context."""
 _NAMED_MAX: Final = 3
 
 
@@ -112,9 +115,9 @@ def _left_behind(use: CardUse, reading: CardReading) -> list[int]:
         return []
     older = [UNLISTED, *(each.pid for each in use.earlier)]
     added = added_work(use.earlier, reading.processes)
-    return [
-        each.pid for each in added if each.pid not in older or each.units >= card_memory.IDLE_UNITS
-    ]
+    has_ids = any(each.pid not in (UNLISTED, WHOLE_CARD) for each in reading.processes)
+    least = card_memory.IDLE_UNITS if has_ids else _CONTEXT_UNITS
+    return [each.pid for each in added if each.pid not in older or each.units >= least]
 
 
 def _update_earlier(use: CardUse, reading: CardReading) -> CardUse:

@@ -194,6 +194,14 @@ def test_resident_that_grew_a_little_during_a_released_grant_is_not_the_holders(
     assert read(400) == 0
 
 
+def test_small_cache_without_process_ids_counts_against_the_next_grant():
+    card = Card()
+    card.harness.release(card.grant())
+    card.read(unlisted=90)
+    card.lose(card.grant())
+    assert (card.read(unlisted=90, works=True), card.read()) == (1_000, 0)
+
+
 @pytest.mark.parametrize("is_read_between", [True, False])
 @pytest.mark.parametrize("jobs", [(0,), (1,), (0, 1)])
 def test_job_shares_no_process_with_another_grant_of_its_agent(jobs, is_read_between):
