@@ -159,7 +159,7 @@ def test_utilization_counts_only_ready_nodes_as_available(harness):
     reported = views.utilization(harness.state)
     assert reported.kinds == (
         KindUse("cpu", 10_500, 10_000, 0, 500),
-        KindUse("gpu", 2000, 0, 0, 0),
+        KindUse("gpu", 2000, 0, 0, 0, out_of_service=2000),
         KindUse("api_quota", 1000, 300, 0, 700),
     )
     assert (reported.nodes_ready, reported.nodes_total, reported.providers_total) == (2, 3, 1)
