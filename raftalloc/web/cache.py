@@ -95,6 +95,8 @@ class QueryCache:
             del self._entries[next(iter(self._entries))]
         # One page that closes must not cancel the query for the others.
         fetched = await wait_for_shared(entry.task)
+        if entry.task in self._running:  # It has just ended, and its callback is next.
+            await asyncio.sleep(0)
         now = clock()
         age, lifetime = max(now - entry.finished, 0.0), max(entry.expires - now, 0.0)
         return Cached(fetched.body, age, lifetime, seconds)

@@ -112,7 +112,8 @@ class Routes:
         """Check the bill and the budget."""
         self.team.expect_cost(exact, estimated)
         eventually(self.spent, pytest.approx(exact + estimated, abs=1e-6))
-        assert not self.team.cost().unpriced
+        # A running call counts as a request of the model that it named, until it is settled.
+        eventually(lambda: list(self.team.cost().unpriced), [])
 
     def by_model(self, route):
         report = self._manager.analyze_cost("model", quota=self.team.name, workflow=route)
