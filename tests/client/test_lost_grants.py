@@ -7,6 +7,7 @@ import pytest
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles import lost_grants
+from raftalloc.client.handles.nesting import is_in_block_of
 from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 
 
@@ -24,8 +25,8 @@ def grant(number, devices=(0,), gpu=1_000):
 
 def named(**fields):
     request = AllocateRequest(**fields or {"resources": {"gpu": 1_000}})
-    lost_grants.name_lost_grants(request)
-    lost_grants.name_lost_grants(request)  # A request that lapsed is sent again.
+    lost_grants.name_lost_grants(request, is_in_block_of)
+    lost_grants.name_lost_grants(request, is_in_block_of)  # A request that lapsed is sent again.
     return [each.allocation_id for each in request.lost_grants]
 
 
@@ -68,7 +69,7 @@ def test_forked_child_has_lost_nothing():
 def test_request_that_is_requeued_says_that_it_is_for_this_process():
     request = AllocateRequest(resources={"gpu": 1_000}, on_preempt="ON_PREEMPT_REQUEUE")
     with lost_grants.for_other_processes():
-        lost_grants.name_lost_grants(request)
+        lost_grants.name_lost_grants(request, is_in_block_of)
     assert not request.same_process
-    lost_grants.name_lost_grants(request)
+    lost_grants.name_lost_grants(request, is_in_block_of)
     assert request.same_process

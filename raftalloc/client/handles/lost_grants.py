@@ -11,11 +11,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.client.handles.nesting import is_in_block_of
 from raftalloc.core.model.quantities import DEVICE_UNITS, FORMER_GRANTS_MAX, GPU
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftalloc.api.v1 import allocator_pb2, types_pb2
 
@@ -87,7 +86,9 @@ def forget_regained(allocations: Iterable[types_pb2.Allocation]) -> None:
                     _LOST.pop(grant, None)
 
 
-def name_lost_grants(request: allocator_pb2.AllocateRequest) -> None:
+def name_lost_grants(
+    request: allocator_pb2.AllocateRequest, is_in_block_of: Callable[[int], bool]
+) -> None:
     """Add the lost grants to a request for GPUs."""
     is_requeued = request.on_preempt == request.ON_PREEMPT_REQUEUE
     if not (_LOST or is_requeued) or _IS_FOR_OTHERS.get() or not _needs_gpu(request):

@@ -1,6 +1,6 @@
 """Nodes and pending requests, in whole units."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from raftalloc.api.gpu_cards import GpuCard, list_cards
@@ -34,7 +34,7 @@ class Node:
     reserved: dict[str, int | float]
     attributes: dict[str, str]
     gpus: tuple[GpuCard, ...]
-    out_of_service: dict[str, int | float]
+    out_of_service: dict[str, int | float] = field(default_factory=dict)
 
     @classmethod
     def of(cls, message: fleet_pb2.Node) -> Node:

@@ -20,6 +20,7 @@ from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
 from raftalloc.client.handles.lost_grants import name_lost_grants
 from raftalloc.client.handles.nesting import (
     enclosing_tokens,
+    is_in_block_of,
     members_needed,
     name_deadlock,
     tokens_of_blocks,
@@ -446,7 +447,7 @@ async def _explain(
 ) -> allocator_pb2.ExplainResponse:
     question.without_estimate = True
     if question.HasField("request"):
-        name_lost_grants(question.request)
+        name_lost_grants(question.request, is_in_block_of)
     return await session.client.allocator.explain(question)
 
 
