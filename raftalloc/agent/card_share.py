@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
 CONTEXT_MIB: Final = 1024
-"""What each process may hold beyond the share, for the driver's context."""
+"""The allowance of each process beyond the share, for the driver's context."""
 DEVICE_FILES: Final = "/dev/nvidia"
 
 

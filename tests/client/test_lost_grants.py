@@ -1,13 +1,15 @@
 """A process names the GPU grants that it has lost in its later requests for GPUs."""
 
+import contextvars
 import os
+from unittest.mock import Mock
 
 import pytest
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.handles import lost_grants
-from raftalloc.client.handles.nesting import is_in_block_of
+from raftalloc.client.handles.nesting import enter_block, is_in_block_of
 from raftalloc.core.model.quantities import FORMER_GRANTS_MAX
 
 
@@ -73,3 +75,9 @@ def test_request_that_is_requeued_says_that_it_is_for_this_process():
     assert not request.same_process
     lost_grants.name_lost_grants(request, is_in_block_of)
     assert request.same_process
+
+
+def test_every_kind_of_block_marks_its_grant():
+    tracker = Mock(has_block=False)
+    contextvars.Context().run(enter_block, [tracker])
+    assert tracker.has_block

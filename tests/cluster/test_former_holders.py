@@ -181,7 +181,8 @@ def test_lost_card_is_for_the_whole_process_unless_its_block_is_open(tmp_path):
                     await take_away(gpu)
                     with pytest.raises(Rejected, match="withheld"):
                         await beside()
-                    await take_away(await acquire())
+                    async with manager.acquire(cpu=1):
+                        await take_away(await acquire())
             await (await beside()).release()
 
     asyncio.run(scenario())

@@ -995,7 +995,7 @@ class CardFill(_message.Message):
     while the cluster runs the rules of 0.13.0.
     """
     used_mib: _builtins.int
-    """The memory in use, whoever uses it."""
+    """The memory that all processes use."""
     working: _builtins.bool
     """Whether one of its engines is busy for a tenth of the time or more."""
     @_builtins.property

@@ -20,7 +20,7 @@ from raftalloc.core.model.resources.sum_kinds import amount_against, sum_kind_of
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from raftalloc.client.client import Client
     from raftalloc.client.handles.tracking import AllocationTracker
@@ -41,14 +41,16 @@ _BLOCKS: Final[ContextVar[tuple[weakref.ref[AllocationTracker], ...]]] = Context
 _log = logging.getLogger(__name__)
 
 
-def enter_block(trackers: Iterable[AllocationTracker]) -> None:
+def enter_block(trackers: Sequence[AllocationTracker]) -> None:
     """Record that the current context holds these allocations until they are released."""
-    _BLOCKS.set(tuple(map(weakref.ref, (*_open_blocks(), *trackers))))
+    for tracker in trackers:
+        tracker.has_block = True
+    _BLOCKS.set(tuple(map(weakref.ref, (*_entered_blocks(), *trackers))))
 
 
 def leave_block(trackers: Sequence[AllocationTracker]) -> None:
     """Record that these allocations have passed to work that runs beside the current context."""
-    _BLOCKS.set(tuple(weakref.ref(each) for each in _open_blocks() if each not in trackers))
+    _BLOCKS.set(tuple(weakref.ref(each) for each in _entered_blocks() if each not in trackers))
 
 
 def enclosing_tokens() -> dict[int, int]:
@@ -69,6 +71,11 @@ def is_in_block_of(allocation_id: int) -> bool:
     return any(
         (tracker := each()) and tracker.message.id == allocation_id for each in _BLOCKS.get()
     )
+
+
+def _entered_blocks() -> list[AllocationTracker]:
+    """Return the blocks that are still open, including those whose grant is lost."""
+    return [tracker for each in _BLOCKS.get() if (tracker := each()) and not tracker.is_given_up]
 
 
 def _open_blocks() -> list[AllocationTracker]:

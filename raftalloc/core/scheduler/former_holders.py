@@ -6,7 +6,7 @@
 
 A process that frees its memory and asks again at once must not pass the queue, or undo its preemption. So
 if a request ahead could use the card, the former holder waits until the node should have reported it free.
-A card that is still withheld then is of use to nobody else, and its new grant is not preempted for it.
+If the card is still withheld then, preempting its new grant would free nothing, so that grant is spared.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""The process that lost a grant may have its withheld card again, and nobody else may."""
+"""Only the process that lost a grant may have its withheld card again."""
 
 from dataclasses import replace
 

@@ -302,7 +302,7 @@ class CardWorld:
         )
 
     def _was_seen_before(self, card, process, grant):
-        """What appears during a holder's grant may also count against its next one, or as a neighbour's."""
+        """A process that appears during a holder's grant may also count against its next one, or as a neighbour's."""
         agents = [each.agent for each in (grant, *card.live(self.now))]
         own = [
             each
