@@ -241,7 +241,11 @@ def install(cards, patch):
             case "Count", out:
                 out.value = len(cards)
             case "HandleByIndex", index, out:
-                return open_handle(cards[index.value], out)
+                try:
+                    card = cards[index.value]
+                except IndexError:  # A test removed it after another thread had counted the cards.
+                    return pynvml.NVML_ERROR_INVALID_ARGUMENT
+                return open_handle(card, out)
             case "MigMode", card, current, _ if card.instances is not None:
                 current.value = pynvml.NVML_DEVICE_MIG_ENABLE
             case "MaxMigDeviceCount", card, out:
