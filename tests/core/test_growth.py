@@ -1,7 +1,7 @@
 """The state follows live work: with a steady load, no container keeps growing.
 
 The count is generic, so a new table is covered as soon as `SteadyWork` uses its feature. A table that
-fails here needs a way to shrink, and a row in docs/reference/storage.md.
+fails here needs a way to shrink, and a line in the docstring of `raftalloc.core.state`.
 """
 
 import msgpack

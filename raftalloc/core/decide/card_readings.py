@@ -1,4 +1,12 @@
-"""Judge a withheld GPU by what appeared or grew on it during each lost grant."""
+"""Judge a withheld GPU by what appeared or grew on it during each lost grant.
+
+Where the driver names no processes, the card's memory is compared with its lowest reading since just
+before the grant. A lost share returns when the live shares explain the added processes, and the added
+memory is at most 1.25 times their size.
+
+A process that appeared, or grew by a tenth, during a released grant also counts against that agent's
+next grants of the card. A card remembers this for eight grants, and never for jobs of `raftalloc run`.
+"""
 
 from dataclasses import replace
 from itertools import chain

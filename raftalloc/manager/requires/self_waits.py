@@ -3,6 +3,9 @@
 An unused result gives way, and acquires again. An iterator gives way to its own reader for good, so it does
 that only if the request could not start even after all working holders had released. Other work keeps its grant,
 so a request that would stop it is rejected. All of this runs on the loop of the session.
+
+Another process always counts as working. So does another thread's iterator, unless that thread waits for the
+same resources, or the iterator is between two items and the request has no `wait`.
 """
 
 import asyncio
