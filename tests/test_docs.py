@@ -52,7 +52,7 @@ def commands():
 def test_generated_files_are_current():
     files = generate()
     assert [path.name for path in files if read(path) != files[path]] == [], "run ./scripts/docs"
-    marked = {path for path in (DOCS / "reference").iterdir() if "<!-- Generated" in read(path)}
+    marked = {path for path in DOCS.rglob("*.md") if "<!-- Generated" in read(path)}
     assert marked <= files.keys()
 
 

@@ -1,4 +1,24 @@
-"""Build the JSON report of a replay (see docs/reference/traces.md)."""
+"""Build the JSON report of a replay (see docs/reference/traces.md).
+
+Keys:
+    `mode`, `policy`, `speed`, `nodes`, `rows`, `sample`: Run parameters.
+    `submitted`, `skipped`, `placed`, `rejected`, `preempted`: Task counts; `rejected` includes withdrawals.
+    `waiting`, `live`, `ended`: Task states at the end.
+    `waits_s`: Nearest-rank `p50`, `p90` and `p99` of granted tasks by priority, in trace seconds.
+    `jobs`: `started`, `mean_wait_s`, `max_wait_s` and `bounded_slowdown`, counting a gang once. Slowdown is the
+        mean of (wait + run time) / max(run time, 10 s), each at least 1.
+    `utilisation`: Mean allocated fraction per kind, from the first submission to the last.
+    `utilisation_peak`, `utilisation_over_time`: Peak utilization, and the mean per `step_s`.
+    `gpu_allocated_percent`: Peak GPU allocation; `null` without GPUs.
+    `trace_s`, `wall_s`, `allocations_per_s`: Trace time, elapsed time and grants per elapsed second.
+    `acknowledged`, `lost`: Confirmed grants, and those missing from the log.
+    `interrupted`, `error`: Why the run ended early.
+    `entries`, `events`, `chain`, `digest`, `violations`: Embedded: log size, digests and `--verify` results.
+    `restarted`, `wasted_ms`: Embedded: restarted victims, and their lost work as amount times milliseconds.
+    `failovers`, `retries`, `duplicated`: Cluster: leader changes, repeated calls and grants logged twice.
+    `unacknowledged`, `foreign_nodes`: Cluster: logged grants with no matching response, and unrelated nodes.
+    `behind_s`: Cluster: submission lag. If it is large, waits and utilization are unreliable; lower `--speed`.
+"""
 
 from dataclasses import dataclass, field
 from typing import Final

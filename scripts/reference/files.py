@@ -11,6 +11,7 @@ from scripts.reference.markdown import join_blocks
 from scripts.reference.metrics import metrics_page
 from scripts.reference.postgresql import postgresql_page
 from scripts.reference.python import python_page
+from scripts.reference.sections import SECTIONS_BY_PAGE, fill_sections
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,6 +42,7 @@ def generate() -> dict[Path, str]:
         DOCS / "reference" / name: join_blocks([NOTICE, *blocks])
         for name, blocks in blocks_by_page.items()
     }
+    files |= {DOCS / page: fill_sections(page) for page in SECTIONS_BY_PAGE}
     files[ROOT / "config" / "schema.json"] = json.dumps(build_json_schema(), indent=2) + "\n"
     files[ROOT / "deploy/helm/raftalloc/options.json"] = json.dumps(option_names(), indent=2) + "\n"
     # A chart can read only its own files.

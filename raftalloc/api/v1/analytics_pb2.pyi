@@ -514,9 +514,27 @@ class Bottleneck(_message.Message):
     WORKFLOWS_FIELD_NUMBER: _builtins.int
     PROVIDERS_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
-    """`resource`, `pool`, `dedicated_pool`, `quota`, `agent_limit`, `borrowing`, `budget`,
-    `rate_limit`, `provider`, `node_load`, `placement`, `preemption`, `unknown`, `reserved`,
-    `out_of_service`, `fragmented`, `scaling` or `reservation`.
+    """What the request found. Only the first three causes call for more capacity.
+
+    Causes:
+        `resource`, `pool`: Too little free capacity of a kind, in the fleet or in the pool that it
+            requires.
+        `dedicated_pool`: Free capacity only in another tenant's pool.
+        `reserved`: Enough capacity, but an unused reservation has it, or one that opens before the
+            request would end.
+        `out_of_service`: Enough capacity, but on cordoned, draining or lost nodes.
+        `fragmented`: Enough capacity, but not on one node.
+        `scaling`: An elastic pool that may still add a suitable node.
+        `quota`, `agent_limit`, `borrowing`: That rule of the named quota.
+        `budget`: A budget of the named quota.
+        `rate_limit`: A provider's, quota's or agent's rate limit.
+        `provider`: An open circuit breaker, a pause, a billing error, or a model without a price
+            under a cost budget.
+        `node_load`: Nodes that were throttled for their measured load.
+        `placement`: No node that could ever satisfy it.
+        `preemption`: A wait to restart after preemption.
+        `reservation`: A wait for the reservation that it names to open or have room.
+        `unknown`: No cause was recorded.
     """
     kind: _builtins.str
     """The resource kind or rate limit dimension, if any."""

@@ -70,8 +70,42 @@ class RollupsRequest(_message.Message):
     """The depth of teams in the quota tree: 0 for `root`, 1 for its children. Defaults to 1."""
     @_builtins.property
     def measures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Required. The measures, such as `capacity`, `allocated` or `grants`. See
+        """Required. The measures to return. In their dimensions, "supply" stands for `kind`, `pool`,
+        `node_class` and `gpu_model`, and "owner" for `agent_type`, `team`, `agent` and `workflow`. See
         docs/reference/reports.md.
+
+        Levels:
+            `capacity`, `idle`, `out_of_service`, `overdrawn`: As in usage reports. By supply, `node`.
+            `allocated`: The `used` account. By supply, owner, `node`, `cause`.
+            `reserved`: Reserved and not drawn. By supply, owner, `node`.
+            `allocations`, `reservations`: Number live or open. By owner.
+            `measured`, `measured_capacity`: Load that nodes report, and the capacity of those nodes.
+                By supply, `node`.
+            `pending`: Queued demand, by the pool that it names. By `kind`, `pool`, `priority`, owner.
+            `waiting`: Number of queued members. By `blocker`, `pool`, `priority`, owner.
+            `blocked_demand`: Queued amount of the kind that was short. By `blocker`, `pool`, owner.
+
+        Counts:
+            `blocked`: Members that were queued, and calls that waited for a rate limit. By `blocker`,
+                `pool`, owner.
+            `throttled_ms`: Time that those calls waited. By `blocker`, `agent_type`, `team`.
+            `rejections`: Requests and calls refused for a shortage or a missing price, and members
+                that timed out. By `blocker`, owner.
+            `grants`: Grants other than migrations, by wait in milliseconds. By `pool`, `priority`,
+                `bucket`, owner.
+            `waited_ms`: Total wait of those grants. By `pool`, `priority`, owner.
+            `granted`: Total size of those grants. By `kind`, `pool`, `agent_type`, `team`.
+            `preemptions`: Preempted allocations. By `pool`, owner.
+            `lost_work`: Their size multiplied by their run time. By supply, owner.
+            `api_usage`: Requests and tokens charged to rate limits. By `provider`, `kind`, owner.
+            `api_billed`: Requests and tokens billed. The kind `unmetered_requests` counts those of the
+                `requests` that reported no usage. By `provider`, `model`, `kind`, owner.
+            `api_estimated`: The part of `api_billed` that is an estimate. It has the same dimensions.
+            `api_metered`: The part of `api_usage` whose calls are in `api_billed`. By `provider`,
+                `kind`, owner.
+            `reported_requested`, `reported_used`: Size and mean use in holders' reports, multiplied by
+                the time covered. By supply, owner.
+            `reported_ms`: Time covered, by peak use. By `kind`, `pool`, `bucket`, owner.
         """
 
     @_builtins.property

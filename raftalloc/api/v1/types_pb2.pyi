@@ -30,9 +30,27 @@ the cluster's state produces a `Rejection`. The Allocate methods return it in th
 methods return an error status (see docs/api.md) with the Rejection in the trailing metadata
 `raftalloc-rejection-bin`.
 
-Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known) and,
-if a log entry was written or read, `raftalloc-index`. The response to a write also has the rules
-version in `raftalloc-rules`.
+Request metadata:
+    `raftalloc-reply-wait`: Milliseconds for which `Allocate` may wait for the grant instead of
+        returning `queued`.
+    `raftalloc-read`: `any` permits a possibly stale read from the receiving replica. The
+        response then has `stale` set.
+    `raftalloc-request-id`: Correlation id for server logs, up to 64 characters.
+    `traceparent`, `tracestate`: The caller's span, as W3C Trace Context.
+    `raftalloc-target`: The gRPC address of the member that must serve a unary local method. The
+        receiver forwards the call, and that member echoes the key.
+
+Trailers:
+    `raftalloc-retry-after-ms`: Minimum wait before retrying a shed call.
+    `raftalloc-leaderless-ms`: With `NoLeader`, how long the replica has had no leader.
+    `raftalloc-certificate-expired`: With `UNAVAILABLE`, the connection has outlived the caller's
+        certificate. Reconnect with a renewed one.
+    `raftalloc-leader`: The leader's `host:port`, if known.
+    `raftalloc-index`: The log index, if an entry was written or read.
+    `raftalloc-rules`: The cluster's rules version, on responses to writes.
+    `raftalloc-error`: Exception name from `raftalloc.errors`. Distinguishes `NoLeader` (not
+        applied) from `OutcomeUnknown`.
+    `raftalloc-rejection-bin`: A serialized `Rejection`.
 
 Unused field numbers from 40 to 59 in every message are set aside for recurring and pooled
 reservations, throttles, pools and analytics.

@@ -1,4 +1,11 @@
-"""The labels that say whose job an allocation is, and their columns in listings."""
+"""The labels that say whose job an allocation is, and their columns in listings.
+
+Labels:
+    `run.user`: The Unix user.
+    `run.program`: The command's name, such as `python`.
+    `run.script`: The name of the existing file or the `-m` module that Python, a shell, Node.js, Julia, R,
+        Ruby, Perl or Lua runs, also through a launcher such as `env`, `uv` or `torchrun`.
+"""
 
 import os
 import pwd

@@ -1,4 +1,28 @@
-"""The variables that tell a job what it holds, and a nested `run` whose job it is in."""
+"""The variables that tell a job what it holds, and a nested `run` whose job it is in.
+
+Variables:
+    `CUDA_VISIBLE_DEVICES`: The granted GPUs, as UUIDs where the driver reports them. Empty if none were
+        requested. Tested without GPU hardware.
+    `RAFTALLOC_GPU_INDICES`: The same GPUs as numbered by `nvidia-smi`, such as `2,3`. A MIG instance is
+        `GPU:INSTANCE`, which CUDA does not accept.
+    `RAFTALLOC_ALLOCATION_ID`, `RAFTALLOC_FENCING_TOKEN`: The allocation and its fencing token.
+    `RAFTALLOC_AGENT_ID`, `RAFTALLOC_AGENT_TYPE`, `RAFTALLOC_WORKFLOW_ID`, `RAFTALLOC_NODE_ID`: Its holder,
+        quota, workflow and node.
+    `RAFTALLOC_GRANTED_CPU`, `RAFTALLOC_GRANTED_API_QUOTA_OPENAI` and so on: Each amount in its unit.
+        `RAFTALLOC_GRANTED_MEMORY_MIB` is a whole number.
+    `RAFTALLOC_SUPPLIER_EMULATOR` and so on: The node or provider that supplies each kind.
+    `RAFTALLOC_ATTRIBUTE_EMULATOR_SERIAL` and so on: Each attribute of a kind's provider.
+    `RAFTALLOC_GRANTED_THREADS`: The cores, rounded down to at least 1. Set only if `cpu` is requested.
+    `OMP_NUM_THREADS`, and its equivalents for OpenBLAS, MKL, BLIS, Accelerate, NumExpr, Numba, Rayon, Polars
+        and Go: The same number, unless already set. If you set `OMP_NUM_THREADS`, the others default to it.
+    `RAFTALLOC_GRANTED_GPU_MEMORY_MIB`: For a share of a card, its part of the node's `gpu.memory_gb`, if that
+        is known.
+    `XLA_PYTHON_CLIENT_PREALLOCATE=false`: For a share, unless you set it, `XLA_CLIENT_MEM_FRACTION`,
+        `XLA_PYTHON_CLIENT_MEM_FRACTION` or `XLA_PYTHON_CLIENT_ALLOCATOR`.
+    `TF_FORCE_GPU_ALLOW_GROWTH=true`: For a share, unless you set it or `TF_GPU_ALLOCATOR`. TensorFlow logs one
+        line about it.
+    `RAFTALLOC_ENCLOSING_ALLOCATIONS`: `ID:TOKEN` of this job and those around it.
+"""
 
 import os
 from typing import TYPE_CHECKING, Final

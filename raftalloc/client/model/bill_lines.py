@@ -1,4 +1,25 @@
-"""The columns of a bill's lines, which the CLI and the web UI share."""
+"""The columns of a bill's lines, which the CLI and the web UI share.
+
+Columns:
+    `team`, `quota`: The payer. A quota that moved has rows under each of its teams. Both are empty for a
+        migration's replacement.
+    `item`, `model`: One of the items below, and the model of the API or GPU.
+    `quantity`, `unit`: Unit-hours such as `cores x h`, or `tokens` or `requests`.
+    `amount`, `currency`: The cost at the prices of each time. A row covers the whole period, also across a
+        price change.
+    `incomplete`, `note`: `true` for usage without a price, which has a row of its own with the amount 0, and an
+        explanation of the row.
+
+Items:
+    `KIND`, `KIND:CLASS`: Allocated and reserved capacity.
+    `PROVIDER:DIMENSION`: Requests, or one kind of token, at a price per million.
+    `PROVIDER:reported_cost`: The tokens of calls that carried their cost as one figure, and that cost less the
+        discount.
+    `PROVIDER:DIMENSION_credit`: Those of these tokens whose price was corrected later, as a negative quantity
+        at the flat list price less the discount. The row `PROVIDER:DIMENSION` charges them at the corrected
+        price.
+    `PROVIDER:unmetered`: Calls that reported no usage, so that their cost is unknown.
+"""
 
 from typing import TYPE_CHECKING, Final
 

@@ -122,28 +122,50 @@ class Replica(Table):
 class SchedulingPolicy(Table):
     """`policies.scheduling`."""
 
-    algorithm: Annotated[str, PlainValidator(partial(check_choice, choice_names(Order)))] = ""
-    preemption_enabled: bool = False
-    backfill_enabled: bool = True
+    algorithm: Annotated[str, PlainValidator(partial(check_choice, choice_names(Order)))] = Field(
+        default="", description="Sets `queue.order`."
+    )
+    preemption_enabled: bool = Field(
+        default=False, description="Sets `queue.preemption` to `lower_priority` or `none`."
+    )
+    backfill_enabled: bool = Field(
+        default=True, description="Sets `queue.backfill` to `conservative` or `none`."
+    )
 
 
 class QuotaPolicy(Table):
     """`policies.quotas`: defaults for the quota settings of the same names."""
 
-    enforcement: Any = None
-    burst_allowance: Any = None
-    burst_period: Any = None
-    burst_priority: Any = None
-    grace_period: Any = None
+    enforcement: Any = Field(default=None, description="`strict` or `soft`.")
+    burst_allowance: Any = Field(
+        default=None, description="Multiplies limits during a burst, and turns on `queue.reclaim`."
+    )
+    burst_period: Any = Field(default=None, description="The longest burst. Default: 5 minutes.")
+    burst_priority: Any = Field(
+        default=None, description="The lowest priority that may burst. Default: `critical`."
+    )
+    grace_period: Any = Field(
+        default=None,
+        description="Seconds, or a duration, until usage above a limit is preempted. It turns on `queue.reclaim`.",
+    )
 
 
 class ThrottlingPolicy(Table):
     """`policies.throttling`."""
 
-    enabled: bool = True
-    cpu_threshold: Percent = 0
-    memory_threshold: Percent = 0
-    api_rate_limit: Annotated[str, PlainValidator(_rate)] = ""
+    enabled: bool = Field(
+        default=True, description="`false` turns off the other three throttling keys."
+    )
+    cpu_threshold: Percent = Field(
+        default=0,
+        description="Measured percent of CPU above which a node accepts only critical work.",
+    )
+    memory_threshold: Percent = Field(default=0, description="The same for memory.")
+    api_rate_limit: Annotated[str, PlainValidator(_rate)] = Field(
+        default="",
+        description="Requests per minute, or a rate. It is the rate limit of each declared `api_quota` provider, and "
+        "of any other that is registered without one. `rate_limits` overrides it.",
+    )
 
 
 class Policies(Table):

@@ -155,7 +155,7 @@ class Reservation(Table):
     resources: Settings = Field(default={}, description="Amounts per node.")
     nodes: Text = Field(default="", description="A number of nodes, or `all`.")
     priority: Text = ""
-    start_time: Text = ""
+    start_time: Text = Field(default="", description="A date, or `earliest`.")
     earliest: bool = False
     duration: Text = ""
     standing: bool = False
@@ -165,13 +165,17 @@ class Reservation(Table):
     on_trigger: Text = ""
     on_workflow_start: Text = ""
     on_workflow_end: Text = ""
-    expires_after: Text = ""
+    expires_after: Text = Field(default="", description="Counts from the reservation's creation.")
     idle_timeout: Text = ""
     pool: Text = ""
     gpu_models: Texts = Field(default=[])
     constraints: Any = None
     shared_with: Texts = Field(default=[])
-    owner: Text = Field(default="", description="The owner of a new one. Default: the caller.")
+    owner: Text = Field(
+        default="",
+        description="Creates the reservation for another principal. Without the permission `manage-access`, the "
+        "caller becomes the owner instead.",
+    )
     limited_protection: bool = Field(
         default=False, description="Apply the limit on its owner's reserved time."
     )
@@ -224,13 +228,19 @@ class Prices(Table):
     timezone: Text = Field(
         default="", description="Of billing months and calendar budgets. Defaults to UTC."
     )
-    rates: Settings = Field(default={}, description="Per unit-hour, by KIND or KIND:CLASS.")
+    rates: Settings = Field(
+        default={}, description="Per unit-hour, by KIND or KIND:CLASS. A month is 730 hours."
+    )
     token_rates: NamedSettings = Field(
         default={}, description="Per million, by API, optional model and dimension."
     )
-    discounts: Settings = Field(default={}, description="Percentages off list prices, by API.")
+    discounts: Settings = Field(
+        default={}, description="Percentages off list prices, by API, such as `{openai: 15%}`."
+    )
     changes: NamedSettings = Field(
-        default={}, description="The rates, token_rates and discounts that apply from each date."
+        default={},
+        description="The rates, token_rates and discounts that apply from each date. The value `ended` ends a price. "
+        "A date is midnight UTC unless it names a zone, as in `2027-02-01 00:00 Europe/Berlin`.",
     )
 
 
@@ -245,21 +255,47 @@ class CustomRoles(Table):
 class Setup(Table):
     """The top-level keys that hold only replicated settings."""
 
-    nodes: Annotated[dict[str, Node], NULL_IS_EMPTY] = Field(default={})
-    providers: Annotated[dict[str, Provider], NULL_IS_EMPTY] = Field(default={})
-    pools: Annotated[dict[str, Pool], NULL_IS_EMPTY] = Field(default={})
-    quotas: NamedSettings = Field(default={})
-    rate_limits: Annotated[dict[str, ProviderRateLimit], NULL_IS_EMPTY] = Field(default={})
-    reservations: Annotated[dict[str, Reservation], NULL_IS_EMPTY] = Field(default={})
-    prices: Prices = Field(default_factory=Prices)
+    nodes: Annotated[dict[str, Node], NULL_IS_EMPTY] = Field(
+        default={}, description="Machines and their capacities, by name."
+    )
+    providers: Annotated[dict[str, Provider], NULL_IS_EMPTY] = Field(
+        default={}, description="Sources of cluster-wide resources, by name."
+    )
+    pools: Annotated[dict[str, Pool], NULL_IS_EMPTY] = Field(
+        default={}, description="Pools of nodes, by name."
+    )
+    quotas: NamedSettings = Field(
+        default={}, description="The settings of quotas and budgets, by name."
+    )
+    rate_limits: Annotated[dict[str, ProviderRateLimit], NULL_IS_EMPTY] = Field(
+        default={},
+        description="The arguments of `set_rate_limit`, by API. To limit a quota that the file does not define, give "
+        "its table under `quotas` the key `implicit: true`.",
+    )
+    reservations: Annotated[dict[str, Reservation], NULL_IS_EMPTY] = Field(
+        default={}, description="Reservations, each under its `NAME` or `QUOTA/NAME`."
+    )
+    prices: Prices = Field(
+        default_factory=Prices, description="Prices, discounts and their changes."
+    )
     bindings: Annotated[dict[str, Bindings], NULL_IS_EMPTY] = Field(
-        default={}, description="The roles of each principal."
+        default={},
+        description="The roles of each principal, as in `raftalloc auth`. A binding can also have a `pool`. A new "
+        "binding's `quota` must be defined in the file or the cluster, unless the binding has `implicit: "
+        "true`.",
     )
     default_role: Text = Field(
         "", description="The role of certificates without a binding, or `none`."
     )
-    principal_limits: Annotated[dict[str, PrincipalLimits], NULL_IS_EMPTY] = Field(default={})
-    former_principals: Texts = Field(
-        default=[], description="Principals without a binding that do not get the default role."
+    principal_limits: Annotated[dict[str, PrincipalLimits], NULL_IS_EMPTY] = Field(
+        default={}, description="The limits on each principal, as in `raftalloc auth limit`."
     )
-    revoked_certificates: list[RevokedCertificate] = Field(default=[])
+    former_principals: Texts = Field(
+        default=[],
+        description="Principals whose last binding was removed, and which do not get the default role. They are never"
+        " pruned.",
+    )
+    revoked_certificates: list[RevokedCertificate] = Field(
+        default=[],
+        description="A list of tables, each with a quoted `serial` and an optional `reason`. They are never pruned.",
+    )

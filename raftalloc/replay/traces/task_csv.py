@@ -7,6 +7,22 @@ Published traces use different priority scales. The `qos` column selects the map
     Alibaba batch         batch                           MEDIUM
 
 Other traces can use the names LOW, MEDIUM, HIGH and CRITICAL. An empty cell means MEDIUM.
+
+Required columns:
+    `job_id`: Workflow ID.
+    `submit_time_s`: Seconds from any origin, or a date and time.
+    `duration_s`: Seconds or a duration. Empty never ends; 0 ends immediately.
+    `cpu_milli`, `memory_mib`: Millicores and MiB per task; 0 for none.
+
+Optional columns:
+    `time_limit_s`: The duration to request under `--time-limits`.
+    `user`: Agent ID and type; default `trace`.
+    `priority`: A priority name or number; default `MEDIUM`.
+    `qos`: Selects the scale of a numeric priority.
+    `count`: Number of tasks; default 1.
+    `num_gpu`: Devices per task.
+    `gpu_milli`: Share of a single device, 1 to 1000 (default).
+    `gpu_spec`: Acceptable models, such as `T4|P100`.
 """
 
 import re

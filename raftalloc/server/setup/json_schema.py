@@ -29,7 +29,7 @@ def build_json_schema() -> dict[str, Any]:
     tables["Provider"]["patternProperties"][r"^cache\."] = {}
     settings = {
         "parent": "The parent quota.",
-        "weight": "Fair-share weight.",
+        "weight": "Fair-share weight, in steps of 0.001. Weight 0 sorts last once the quota holds anything.",
         "limits": "Limits by kind.",
     }
     settings |= {each.key: each.help for each in FIELDS}

@@ -1,4 +1,23 @@
-"""Print the allocation history as a table or CSV, with one row for each size of an allocation."""
+"""Print the allocation history as a table or CSV, with one row for each size of an allocation.
+
+CSV columns:
+    `allocation_id`, `index`: The allocation, and the log index of its grant.
+    `agent_id`, `agent_type`, `workflow_id`, `priority`, `principal`: The holder, its priority class, and the
+        caller.
+    `quota`: The quota that paid. If several did, they are separated by spaces, and `periods` in the JSON output
+        has their shares.
+    `node_id`, `gpu_cards`, `resources`, `amount.KIND`: The latest place, and the amounts in display units. New
+        kinds add columns at the end.
+    `granted`, `ended`: The start and end of the row's size, which can lie outside the requested period.
+    `allocation_granted`, `allocation_ended`: The same for the whole allocation.
+    `end_reason`: Why the allocation ended, or `RESIZED` for an earlier size.
+    `waited_ms`, `preempted`: Set only in the allocation's first and last row, respectively.
+    `billed_ms`, `unit_hours.KIND`: What the usage report counts in the requested period, between `from` and
+        `to`.
+    `size_known`: `false` if the usage leaves out time with unknown amounts.
+    `complete_from`, `complete`: The time from which no row is missing, and whether the file has every row.
+        `--limit` can cut it.
+"""
 
 import csv
 import json

@@ -13,6 +13,15 @@ CPU, a whole GPU and the provider `db`:
     devices     ("0", 1000),      ("3", 1000)         (GPU number, units)
 
 The members' slices have equal lengths, except in a gang with `roles`, whose members' demands differ.
+
+Kinds:
+    `BACKFILL`: A blocked request, from a start that known end times allow.
+    `QUOTA_START`: The same, if it waits only for a quota that may not be free by then. It keeps no capacity.
+    `HOLD`: A blocked request that waits for allocations without an end time.
+    `QUOTA_HOLD`: The same, if it waits only for a quota. It keeps no capacity.
+    `CLAIM`: A preemptor, as its victims leave.
+    `WAIT_HOLD`: A migration or reservation that found no room. It keeps no quota.
+    `WAIT_CLAIM`: A migration that has victims.
 """
 
 from dataclasses import dataclass
