@@ -14,10 +14,12 @@ from typing import get_args
 import pytest
 
 import raftalloc
+from raftalloc.analytics.rollups.measures import MEASURE_NAMES
 from raftalloc.cli.registry import load_all
 from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, quantities
 from scripts.reference import DOCS, ROOT, site
+from scripts.reference.fields import read_list
 from scripts.reference.files import generate
 from scripts.reference.pages import walk_commands
 from tests.doc_examples import README, code_blocks, find_example, read
@@ -54,6 +56,29 @@ def test_generated_files_are_current():
     assert [path.name for path in files if read(path) != files[path]] == [], "run ./scripts/docs"
     marked = {path for path in DOCS.rglob("*.md") if "<!-- Generated" in read(path)}
     assert marked <= files.keys()
+
+
+def test_list_in_a_proto_comment_gives_its_entries(tmp_path):
+    source = tmp_path / "a.proto"
+    source.write_text(
+        "  // Items:\n"
+        "  //     `A:B`, `C`: One: two\n"
+        "  //         three.\n"
+        "  //     `D`: Four.\n"
+        "  string item = 1;\n"
+    )
+    entries = [(names, text.split()) for names, text in read_list(str(source), "Items")]
+    assert entries == [("`A:B`, `C`", ["One:", "two", "three."]), ("`D`", ["Four."])]
+    with pytest.raises(SystemExit, match="Columns"):
+        read_list(str(source), "Columns")
+
+
+def test_every_public_measure_is_in_the_reference():
+    source = "protos/raftalloc/api/v1/rollups.proto"
+    names = " ".join(
+        names for title in ("Levels", "Counts") for names, _ in read_list(source, title)
+    )
+    assert sorted(re.findall(r"\w+", names)) == sorted(MEASURE_NAMES)
 
 
 def test_every_configuration_option_is_in_the_reference():

@@ -7,6 +7,16 @@ inside the gate and must not use `asyncio.timeout` or anything else that needs a
     value = yield function   for an async function, which gets a task. This is for rare cases.
 
 A deadline or a cancellation is raised at the yield, as it would be at an await.
+
+A handler in `server/servicers/` looks like this:
+
+    def RenewWait(self, request, call):
+        envelope = self._writer.build_envelope(parse_renew_wait(request), request.idempotency, call)
+        outcome = yield from self._writer.commit_or_raise(envelope, call)
+        return RenewWaitResponse(index=outcome.index)
+
+For a rare wait, such as a read barrier or a read of the event store, yield an async function. The batch goes on
+meanwhile. Keep the converters in `server/convert/` separate from functions that read the state.
 """
 
 from collections.abc import Awaitable, Callable, Generator

@@ -1,6 +1,32 @@
 """Every field of a request survives a requeue and a migration, or is listed with the reason why it does not.
 
-See "Adding a field to a request" in docs/internals/adding-a-command.md.
+A request's fields are copied by hand, so one with a default is easy to lose. Follow `labels` through these
+files, under `raftalloc/`. It is part of the request's `terms`, which the queue and a requeue copy as a whole.
+Put placement fields there too.
+
+    API: Add it to the request and to `Allocation`, and run `./scripts/protos`. See `allocator.proto`,
+        `types.proto`.
+    Input: Accept it. Send it only when used, because the previous release refuses unknown fields. See
+        `client/model/requests.py` or `placement.py`, `manager/acquire_options.py`, `cli/request_options.py`.
+    Validation: Check it, and state its limits. See `server/convert/requests.py` or `placement.py`.
+    Records: Append it to `Allocate`, `Queued` and `Granted`, with a default, under the next rules version. See
+        `core/model/commands.py`, `core/model/events/`, `core/model/required_rules.py`.
+    Grant: Copy it from the command to both events. See `core/decide/allocations.py`, `build_grant` in
+        `core/scheduler/grants.py`.
+    State: Give it a column, and read snapshots that lack one. See `core/state/allocations/table.py`,
+        `core/evolve/allocations.py`, `core/codec/`.
+    Requeue: Copy it to a victim's new request. See `build_requeued_request` in `core/scheduler/requeue.py`.
+    Migration: Copy it to the replacement. See `build_replacement_request` in
+        `core/scheduler/capacity_waits/replacements.py`.
+    Reads: Show it for pending, live and ended work. `ended_member_to_proto` rebuilds an ended member from the
+        command. See `core/model/records.py`, `core/query/views.py` and `allocation_columns.py`,
+        `server/convert/responses.py`.
+    Batches: A batched reply omits the request's own fields, so the client fills them in. See
+        `_serialize_request_fields` in `client/batching/columns.py`.
+    Output: Add a property to both handles, and show it. See `client/handles/allocation.py`,
+        `manager/sync_handles.py`, `cli/commands/requests/tables.py`, `web/static/`.
+    History: Older events lack the field. `BatchDecoder.strings` decodes those as empty. See
+        `analytics/rollups/`.
 """
 
 from annotationlib import Format, get_annotations

@@ -52,57 +52,57 @@ from tools.support.reporting import say, write
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
 
-BENCHES: Final[dict[str, Bench]] = {
-    each.BENCH.name: each.BENCH
-    for each in (
-        floor,
-        agents,
-        busy,
-        counts,
-        replayed,
-        semaphore,
-        fleet,
-        unary,
-        batch,
-        mixed,
-        reads,
-        watch,
-        kernel,
-        scale,
-        failover,
-        idle,
-        idle_polls,
-        first_minute,
-        memory,
-        disk,
-        refusals,
-        steady,
-        restart,
-        commands,
-        catchup,
-        aged,
-        names,
-        quality,
-        audit,
-        history,
-        throttle,
-        waiters,
-        each_agent,
-        limit_changes,
-        proxy,
-        http_leases,
-        security,
-        ui,
-        large,
-        gpu_reports,
-        analytics,
-        stalls,
-        kubernetes,
-        kubernetes_gpus,
-        telemetry,
-        guard,
-    )
-}
+_MODULES: Final = (
+    floor,
+    agents,
+    busy,
+    counts,
+    replayed,
+    semaphore,
+    fleet,
+    unary,
+    batch,
+    mixed,
+    reads,
+    watch,
+    kernel,
+    scale,
+    failover,
+    idle,
+    idle_polls,
+    first_minute,
+    memory,
+    disk,
+    refusals,
+    steady,
+    restart,
+    commands,
+    catchup,
+    aged,
+    names,
+    quality,
+    audit,
+    history,
+    throttle,
+    waiters,
+    each_agent,
+    limit_changes,
+    proxy,
+    http_leases,
+    security,
+    ui,
+    large,
+    gpu_reports,
+    analytics,
+    stalls,
+    kubernetes,
+    kubernetes_gpus,
+    telemetry,
+    guard,
+)
+BENCHES: Final[dict[str, Bench]] = {each.BENCH.name: each.BENCH for each in _MODULES}
+METHODS: Final[dict[str, str]] = {each.BENCH.name: each.__doc__ or "" for each in _MODULES}
+"""The help of each benchmark, which is its module's docstring."""
 STANDARD: Final = (
     "fleet", "kernel", "unary", "batch", "mixed", "watch", "steady", "restart", "catchup", "scale", "reads",
     "memory", "security",
@@ -189,6 +189,10 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         description="Run benchmarks, and report their results and the ratios between them.",
         epilog="\n".join(f"  {bench.name:<10} {bench.description}" for bench in BENCHES.values()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
+        add_help=False,
+    )
+    parser.add_argument(
+        "-h", "--help", action="store_true", help="show this help, or the method of each BENCH"
     )
     parser.add_argument(
         "benches",
@@ -222,6 +226,12 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
         "--directory", type=Path, default=Path("local"), help="data directory (default local)"
     )
     arguments = parser.parse_args(argv)
+    if arguments.help:
+        if arguments.benches is STANDARD:
+            parser.print_help()
+        else:
+            print("\n\n".join(f"{name}: {METHODS[name].strip()}" for name in arguments.benches))
+        parser.exit()
     if arguments.runs < 1:
         parser.error("--runs must be at least 1")
     return arguments

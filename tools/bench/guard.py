@@ -7,6 +7,9 @@ the `counts` benchmark, which cover a whole replica and client. All are checked 
 `baselines.json`; absolute times never are.
 
 After a change that justifies its cost, update the baselines with `python -m tools.bench.guard`.
+
+A test fails if the instruction counts grow by more than 20%, or those of a whole grant in a real leader or
+client by more than 8%. CPU time is only reported, if it doubles against the reference workload.
 """
 
 import asyncio

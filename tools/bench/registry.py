@@ -1,8 +1,8 @@
 """The interface of a benchmark.
 
-To add one, define `BENCH` in a new module and list it in `BENCHES`. It measures `context.runs`
-times and adds each value to `context.figures`. The command handles arguments, signals and the
-report.
+To add one, define `BENCH` in a new module and list that in `__main__`. The module's docstring is
+its help, and gives its method. It measures `context.runs` times and adds each value to
+`context.figures`. The command handles arguments, signals and the report.
 """
 
 from dataclasses import dataclass

@@ -3,6 +3,8 @@
 Sends each recorded call through a real proxy and cluster, as a scoped tenant, to a local server that
 gives the recorded response. Then compares the bill in the event log with that of genai-prices, and
 the budget's spending with the cost report. Exits with 1 if under 99% agree, or the totals differ.
+
+The recordings are those of the tests of pydantic-ai (https://github.com/pydantic/pydantic-ai).
 """
 
 import argparse

@@ -1,6 +1,55 @@
-"""The command behind `scripts/chaos`.
+"""Inject faults into real replicas, and check what clients saw.
 
-It exits with 1 on a violation, and then keeps the run's data; with 6 if this machine cannot run it; with 130 on Ctrl-C.
+It exits with 1 on a violation, and then keeps the data directories, logs and `history.sqlite`; with
+6 if this machine cannot run it; with 130 on Ctrl-C.
+
+Faults are injected one at a time, once all replicas are current. The seed fixes the jobs and the
+faults' parameters, but not their timing.
+
+    ./scripts/chaos --faults kill,pause,restart --rounds 30 --seed 7 --json report.json
+    sudo ./scripts/chaos --faults mixed --rounds 100 --replicas 5
+    ./scripts/chaos --faults upgrade
+    sudo ./scripts/chaos --soak
+
+Faults
+------
+
+`tools/chaos/faults.py` describes the faults. `mixed` stands for all but `upgrade`, a rolling
+upgrade from the previous release. A fault that the machine cannot inject is skipped, or fails the
+run if `CI=true`.
+
+Network and disk faults need root. They are confined to network namespaces and a loop-mounted file
+system.
+
+Checks
+------
+
+`tools/chaos/checks.py` lists all checks. `--bugs NAME,...` plants a bug in the replicas, and the
+run must then fail.
+
+Report
+------
+
+    `gap`: From the fault to the first acknowledged write sent after it, probed every 10 ms or 3% of
+        the time so far. For `disk-full`, from the replica's exit; for `certificates`, from the
+        expiry; for `slow-leader-disk`, until another replica serves.
+    `downtime`: The sum of intervals over 0.25 s without an acknowledged write, until all replicas
+        catch up; at least the gap.
+    `slowest`: The longest write.
+    `back`: From the end of the fault until all replicas have caught up.
+    `failed_calls`: Calls that raised an error or had an unknown outcome.
+    `availability`: The fraction of all calls that were answered, in the JSON report.
+    `faults_per_month`: 259.2 s, the downtime that 99.99% allows in 30 days, divided by the mean
+        downtime.
+
+The `failovers` row covers the faults that take the leader away from a running majority.
+
+Soak
+----
+
+`--soak [MINUTES]` adds 100,000 grants a minute, for 45 minutes by default. A soak of 20 minutes or
+more fails if it misses that rate, or if memory, disk use or latency keep growing.
+`tools/chaos/soak.py` has the thresholds.
 """
 
 import argparse
@@ -109,7 +158,7 @@ async def _run_all(
 def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse the command line, with `faults` and `bugs` as lists of names."""
     parser = argparse.ArgumentParser(
-        prog="chaos", description="Inject faults into real replicas, and check what clients saw."
+        prog="chaos", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
     add("--faults", help=f"used in turn (default kill): {', '.join([*FAULTS, *GROUPS])}")

@@ -1,4 +1,4 @@
-"""The results of a run. docs/internals/chaos.md defines the figures."""
+"""The results of a run. `scripts/chaos --help` defines the figures."""
 
 from collections import Counter
 from dataclasses import asdict, dataclass, field

@@ -1,4 +1,9 @@
-"""Run each target under atheris in a process of its own, and report the inputs that fail."""
+"""Run each target under atheris in a process of its own, and report the inputs that fail.
+
+The targets are the decoders, and atheris needs x86-64 Linux. An input fails if it raises an
+undeclared error or takes too much time or memory. Add each finding to
+`tests/tools/fuzz/test_decoders.py`.
+"""
 
 import argparse
 import importlib

@@ -1,4 +1,33 @@
-"""Compare budgets, reports and simulations with an independent ledger, over random work and prices."""
+"""Compare budgets, reports and simulations with an independent ledger, over random work and prices.
+
+The tool sends every write RPC of the protos to a real replica, around the end of a month or a clock
+change, and restarts it. A new RPC needs a step in `tools/money/rpcs.py`, or the reason why it
+cannot affect money.
+
+    python -m tools.money --seeds 200        # fresh seeds; prints each that fails
+    python -m tools.money --seed 37 --trace  # one seed, with its actions
+
+A ledger in exact fractions, which uses none of the product's code, must agree with every budget,
+`analyze cost`, `usage report` and `what-if`. After each step, every cost budget must have grown by
+what its quota's bill has, apart from corrections, first prices, renewals and adjustments. No
+booking, and no grant, resize or migration of work with a duration, may overspend a budget at the
+prices known then. For spending from before a rolling budget, the ledger gives a range.
+
+Prices are edited through the real CLI, manager, RPCs and set-up files. An import takes a small
+made-up list in place of `genai-prices`.
+
+    After an edit without a past date, apart from the very first prices: Every earlier day's bill,
+        the currency and the bounds of the last closed month are identical.
+    After a new price for something that a call does not use: That call, and the same call made
+        again, cost what they did.
+    After applying an export, or a file for the second time: The price list is unchanged, and
+        `apply` reports no change.
+    After an edit that the ledger refuses: The cluster refuses it too, and changes nothing.
+
+A run of 30 or more seeds fails if it never sends one of those RPCs, or never uses a field of
+`PricePatch` or `PriceImport`, a key of the file's `prices`, a manager's price method, or a `price`
+command or one of its options. Draw a new one in `tools/money/edits.py`.
+"""
 
 import argparse
 import sys
@@ -23,7 +52,9 @@ def _print(line: object) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog=PROGRAM, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument(
         "--seed", type=int, default=fresh_seed(), help="the first seed (default: random)"
     )

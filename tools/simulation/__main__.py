@@ -1,7 +1,41 @@
-"""The command behind `scripts/simulate`.
+"""Run whole clusters under faults, in simulated time.
 
 It exits with 1 if a seed has a violation, and prints the command that replays it. With `--mutant`
 or `--table`, it exits with 1 if a mutant is not caught.
+
+    ./scripts/simulate --seeds 100 --jobs 2           # 30 simulated seconds of faults per seed
+    ./scripts/simulate --faults power-loss,kill-all   # selected faults
+    ./scripts/simulate --faults upgrade,latency       # kills while the rules rise; only when named
+    ./scripts/simulate --mutant always-truncate       # plant one bug
+    ./scripts/simulate --table                        # try every mutant
+
+A failure names an oracle from `tools/simulation/oracles/violation.py`.
+
+A mutant removes one safeguard to show that the checks notice.
+`tests/tools/simulation/test_mutants.py` lists the seed or scripted message schedule that catches
+each one, and is quicker than `--table`. If random runs rarely reach a failure, add a schedule to
+`tools/simulation/schedules/`.
+
+The Python client under faults
+------------------------------
+
+    ./scripts/simulate --real-clients --seeds 200 --jobs 2
+    ./scripts/simulate --real-clients --mutant waiter-never-renews --seeds 200   # must find a violation
+    python -m tools.simulation.real_clients.unreached 200             # the lines that never run
+
+This runs the real client against the real dispatcher, authorizer and replicas. Messages are lost,
+processes pause or die, and an operator migrates, drains and preempts.
+
+The oracles in `tools/simulation/real_clients/oracles/` compare what each program is told with the
+committed log. CI replays one seed for each bug in `mutants.py`. If that seed stops catching it, the
+test searches 200 seeds, so record the new one.
+
+The simulation leaves these to ordinary tests:
+
+- gRPC and TLS, including redialling, pings and the call stream.
+- Threads, forks, `SyncResourceManager` and `requires`.
+- GPU cards, rate limiters, reservations, pools, rebalancing and nested blocks.
+- Overload, logging and the explanations of long waits.
 """
 
 import argparse
@@ -224,7 +258,7 @@ def _selected_faults(arguments: argparse.Namespace, mutant: str) -> list[str]:
 
 def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="simulate", description="Run whole clusters under faults, in simulated time."
+        prog="simulate", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seeds", type=int, help=f"number of seeds (default {SEEDS})")
     parser.add_argument("--start", type=int, help="first seed (default random; 0 for mutants)")

@@ -1,4 +1,20 @@
-"""Run random commands on the state machine, beside a twin that is restored from snapshots."""
+"""Run random commands on the state machine, beside a twin that is restored from snapshots.
+
+The tool mixes every command on three crowded nodes. A twin, restored from a snapshot every few
+entries, must decide identically. Each seed also checks that:
+
+- under the newest rules, no binding loses its quota, and no call escapes the token budgets or the
+  allowed models;
+- under those rules, the exported set-up gives an empty cluster the same records;
+- days of reservations, resizes, drains and scheduled prices overspend no budget, and daily cost
+  budgets equal the bill.
+
+    python -m tools.statemachine --commands 250000 --jobs 2   # 500 fresh seeds; prints each that fails
+    python -m tools.statemachine --seed 37 --trace            # one seed, with its entries and events
+
+Seeds change meaning with the generator, so record each finding as a directed test. Rules version 1
+has one known divergence, which the tool reports as `ReleasedDivergence`.
+"""
 
 import argparse
 import sys
@@ -15,7 +31,9 @@ def _print(line: object) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog=PROGRAM, description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument(
         "--seed", type=int, default=fresh_seed(), help="the first seed (default: random)"
     )

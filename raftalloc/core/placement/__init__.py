@@ -40,4 +40,13 @@ Pools and external schedulers:
 An end time of 0 means no end.
 
 Placement never changes replicated state. The common path is a few NumPy passes over the fleet.
+
+Terms:
+    Supplier: A node or a provider.
+    Eligible, feasible: An eligible node passes the filters that do not depend on usage. A feasible node passes
+        all filters.
+    Horizon: The first reservation start that leaves too little of a node for a demand.
+    Managed, fixed: The autoscaler orders a managed node, and *retires* it to delete its machine. Other nodes
+        are fixed.
+    Spare node: An elastic pool's node that is empty, on order, or may still be ordered.
 """

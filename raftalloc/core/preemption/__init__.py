@@ -28,4 +28,11 @@ Other causes of preemption:
 
 `eligibility`, `holdings` and `notices` are shared helpers. `rules1` is the search that runs without
 the rule `firm_claims`.
+
+Terms:
+    Grade: Priority and subpriority as one number. Lower grades are preempted first.
+    Notice: The announcement of a victim's deadline. Stored as `Preempting`.
+    Spare: To withdraw a notice, or to leave out a victim that is not needed.
+    Side: The branch of the quota tree that holds a request or its victim, just below where their paths diverge.
+        It is an *owner* while within its nominal quota, and otherwise a *borrower*.
 """

@@ -2,7 +2,7 @@
 
 The library appends proposals, applies committed entries in order and notifies their subscribers.
 `Applier` lets it apply one entry at a time, so that applying can yield to the event loop (A8 in
-docs/internals/consensus.md), wait for a slow event store and pause for a snapshot. An exception
+the package's docstring), wait for a slow event store and pause for a snapshot. An exception
 leaves the tick and stops the replica, so no entry is applied twice (S11).
 """
 

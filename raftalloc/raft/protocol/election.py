@@ -1,7 +1,7 @@
 """The checks around pysyncobj's elections.
 
 The library campaigns, grants and counts votes, and deposes a leader that has lost its majority.
-`Election` adds the following, with ids from docs/internals/consensus.md:
+`Election` adds the following, with ids from the package's docstring:
 
 - A2: A campaign needs a pre-vote, which replicas with an active leader deny.
 - S12: A vote reaches the library once, and only from a voter.

@@ -1,7 +1,7 @@
 """The checks around pysyncobj's AppendEntries handler.
 
 The library follows the sender, checks consistency, truncates, appends, commits and builds the
-response. `Follower` adds the following, with ids from docs/internals/consensus.md:
+response. `Follower` adds the following, with ids from the package's docstring:
 
 - S1: The commit index stops at the last entry that the message matched against the leader's log.
 - S2: The log is truncated only on a conflict, and never at or below the commit index.

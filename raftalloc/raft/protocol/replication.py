@@ -1,7 +1,7 @@
 """Flow control around pysyncobj's replication.
 
 The library builds the AppendEntries messages and records each follower's progress, but would send
-its whole backlog at once (A8 in docs/internals/consensus.md). `Replicator` chooses the recipients.
+its whole backlog at once (A8 in the package's docstring). `Replicator` chooses the recipients.
 It probes a follower one message at a time until their logs match, then pipelines up to
 `WINDOW_BYTES`. A lost message makes the next heartbeat fail its consistency check, which restarts
 probing. A follower that needs compacted entries gets a snapshot (`snapshot_send`). Heartbeats are

@@ -4,7 +4,7 @@ Chunks are spooled to disk. Once the digest is verified, applying pauses while t
 the snapshot, the log is rebased and synced, and the state is swapped, in that order. After a crash,
 the next start finds the snapshot and completes the installation.
 
-Safety rules, with their ids from docs/internals/consensus.md:
+Safety rules, with their ids from the package's docstring:
 
 - S13: Entries after the snapshot are kept if the log matches its last index and term.
 - S14: A snapshot at or below the local commit index is ignored.

@@ -2,7 +2,7 @@
 
 A snapshot is sent in chunks with a small window, while replication and heartbeats continue.
 Acknowledged chunks are resent only if the follower loses them. A transfer pins its snapshot and the
-entries after it, so compaction cannot restart it (defect A3 in docs/internals/consensus.md). It is
+entries after it, so compaction cannot restart it (defect A3 in the package's docstring). It is
 abandoned if the follower stops responding.
 
 Sending waits until the service has verified the snapshot, so that a diverged state cannot spread. A

@@ -1,4 +1,11 @@
-"""The harness for tests of the state machine."""
+"""The harness for tests of the state machine.
+
+After each entry `Harness` checks the invariants, and that fast-path, restored and event-folding replicas match
+byte for byte.
+
+With `oracle=True`, an independent model in `tests/core/oracle/` checks that each grant is safe, each rejection
+is justified, and no pending request certainly fits.
+"""
 
 from raftalloc.core.evolve.dispatch import evolve
 from raftalloc.core.machine import ApplyResult, apply, next_due_ms

@@ -186,6 +186,14 @@ def test_standard_set_is_the_default(capsys):
     assert f"default: {' '.join(main.STANDARD)}" in output
 
 
+@pytest.mark.parametrize("name", main.BENCHES)
+def test_help_of_a_benchmark_gives_its_method(name, capsys):
+    with pytest.raises(SystemExit) as exited:
+        main.parse([name, "--help"])
+    assert exited.value.code == 0
+    assert capsys.readouterr().out.partition(f"{name}: ")[2].strip()
+
+
 def test_figures_survive_failure_and_interruption(tmp_path, monkeypatch, capsys):
     def bench(name: str, error: BaseException | None = None) -> Bench:
         def measure(context: Context) -> None:

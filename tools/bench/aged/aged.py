@@ -7,6 +7,8 @@ copied at both times, and the copies are started afterwards.
 CPU per task is the mean over the first and the last third, because retention's cost comes in lumps
 that are days apart. A shared machine's speed drifts by more than the target allows, so it is also
 divided by the CPU time of a fixed workload that runs between the steps.
+
+The replica has 50 nodes and serves 1,000 holders, beside 100,000 tasks under names that never recur.
 """
 
 import asyncio

@@ -32,6 +32,10 @@ and from these, on the state machine alone:
     shortages       100 and 1,000 requests wait for each of `shortages`, beside other work; also with
                     100,000 running allocations, and with two requeued victims
     decisions       under the release's rules, those queues must produce the release's events
+
+Each real manager has its own TLS connection, a pod name and no declared duration, and a single replica has a
+core of its own. The agents of `steady` belong to 20 tenants and use 1,000 nodes. The lighter agents' tasks hold
+their resources for about a second. `ceiling` takes up to 25 minutes a run.
 """
 
 import asyncio

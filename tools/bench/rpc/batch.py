@@ -4,6 +4,9 @@
 `large` sends batches of 1,000 with leases, on ten times the nodes, alongside 500,000 live
 allocations. Every case checks quotas on four levels and keeps outcomes for retries. The caller has
 an `agent` binding that is confined to a quota subtree, and every replica runs its rollup worker.
+
+Eight batches are in flight. With `--peers`, the allocators of `unary` pick the emptiest nodes, which minimizes
+their writes, while raftalloc uses best fit.
 """
 
 from contextlib import asynccontextmanager

@@ -1,4 +1,9 @@
-"""Single allocations and releases by 1 and 64 callers: the Python client, plain gRPC and peers."""
+"""Single allocations and releases by 1 and 64 callers: the Python client, plain gRPC and peers.
+
+With `--peers`, the other allocators are in `tools/bench/peers`. etcd uses compare-and-swap transactions,
+PostgreSQL stored functions with synchronous commit and `SKIP LOCKED`, and Redis Lua scripts with `appendfsync
+always`. Their accounting is verified after each run.
+"""
 
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Final

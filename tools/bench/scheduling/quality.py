@@ -13,6 +13,9 @@ depend on the machine.
 
 `holds` runs 48 hours of work without durations on 16 nodes of 16 cores, at 90% offered load. One
 request in a hundred needs whole nodes. It shows what their protection from starvation costs.
+
+`week` has five agent types, a nightly reservation and maintenance, and a ledger outside the scheduler takes its
+measurements.
 """
 
 from collections.abc import Sequence

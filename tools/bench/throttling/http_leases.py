@@ -1,6 +1,8 @@
 """One scoped principal acquires and releases 50 times a second, over HTTP and over gRPC, without keys.
 
 The two alternate, which cancels the machine's drift. Any failed call stops the benchmark.
+
+The HTTP calls go through a proxy, for 200 seconds. One replica, the proxy and the caller share the machine.
 """
 
 import asyncio

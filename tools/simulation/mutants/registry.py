@@ -1,7 +1,7 @@
 """Mutants: each removes one safeguard, to show that the simulator detects the resulting bug.
 
 `stock` passes messages to the handler of pysyncobj 0.3.17 without any of the checks around it.
-Defect ids such as S1 and A1 are listed in docs/internals/consensus.md.
+Defect ids such as S1 and A1 are listed in `raftalloc.raft.protocol`.
 """
 
 import contextlib

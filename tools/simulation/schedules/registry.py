@@ -1,7 +1,7 @@
 """Scripted schedules: short message sequences that random runs rarely produce.
 
 Every public function of the modules below is a schedule. It asserts one property, and fails if the
-safeguard for that property is removed. Defect ids such as S1 are listed in docs/internals/consensus.md.
+safeguard for that property is removed. Defect ids such as S1 are listed in `raftalloc.raft.protocol`.
 """
 
 import inspect

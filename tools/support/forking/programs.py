@@ -1,4 +1,21 @@
-"""The command lines that are forked, and the modules that are imported for each."""
+"""The command lines that are forked, and the modules that are imported for each.
+
+On Linux, tests fork replicas, workers and `raftalloc` commands from servers that have already imported the
+package. Each replica has its own hash seed. Use `subprocess`, asyncio or `LocalCluster` as usual:
+
+    from tools.support.forking.programs import PYTHON, RAFTALLOC, python_with
+
+    subprocess.run([*RAFTALLOC, "status"])
+    subprocess.run([*PYTHON, "-c", source])  # the client is already imported
+    subprocess.run([*python_with("openai"), "agent.py"])
+
+A forked process is a real child of its caller, but `/proc` shows the server's command line and environment. A
+forked replica has one extra child, which forks its workers.
+
+A call that a fork cannot reproduce, such as one that changes `PYTHONPATH`, gets a new interpreter. So do the
+test files in `_FRESH_INTERPRETER_PATHS`. `tests/conftest.py` has that list, and the list of tests whose
+children load the compiled kernel.
+"""
 
 import sys
 from collections.abc import Sequence

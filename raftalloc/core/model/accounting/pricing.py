@@ -1,6 +1,6 @@
 """Say what usage costs. Budgets, commitments, simulations and reports all ask this module.
 
-See docs/internals/money.md.
+The package's docstring says how they use it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""The example "Two teams and one database" of docs/internals/scheduling-cycle.md."""
+"""The example "Two teams and one database" in the docstring of `ranking_resources`."""
 
 import pytest
 

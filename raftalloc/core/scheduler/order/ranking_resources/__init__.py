@@ -12,6 +12,23 @@ is their ranking resource. With one core and five connections free, they have no
     contest    which tight supplies are ranking resources
     index      all of that for the queue, kept current
 
-Everything here is derived, and equals what a restored replica would compute. For a worked example, see
-"Two teams and one database" in `docs/internals/scheduling-cycle.md`.
+Everything here is derived, and equals what a restored replica would compute.
+
+Two teams and one database
+--------------------------
+
+A node has 200 cores, and the database `pg` has four connections. `etl` holds three connections and 3 cores.
+`audit` holds one connection and 120 cores. Each team now queues a request for one core and one connection.
+
+    Group: The two buckets need equal amounts of two *supplies*, the node and `pg`, so they share a *demand
+        profile* (`profiles.py`).
+    Count: The request fits 0 times in `pg`. Nodes are *ample* if they are known to fit it at least that often,
+        and are then not counted (`supplies.py`).
+    Select: The supply with the lowest count is *tight*, so `pg` is. If the node alone had the lowest count, the
+        teams would rank by their dominant shares (`profiles.py`).
+    Contest: `pg` is a ranking resource only because two agent types need it (`contest.py`).
+    Rank: `audit` holds 1/4 of `pg` and `etl` holds 3/4, so `audit` goes first, although it holds far more
+        cores (`core/fairshare/ranking_resources.py`).
+
+When `etl` releases a connection, `pg` is still tight, so `audit` gets it with a share of 1/4 against 2/4.
 """
