@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples/typescript"
-GUIDE = ROOT / "docs/guides/grpc.md"
+GUIDE = EXAMPLE / "README.md"
 SHORT_LEASE_MS = 3000
 
 

@@ -34,6 +34,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
 GUIDE = ROOT / "docs/guides/databases.md"
 EXAMPLES = {re.match(r"# (\w+)\.py", code)[1]: code for code in code_blocks(GUIDE, "python")}
+EXAMPLES |= {path.stem: read(path) for path in (ROOT / "examples/databases").glob("*.py")}
 EXAMPLES["readme"] = find_example(README, "python", "db_connections")
 PYTHON = python_with(
     "raftalloc.client.rpc.transport",

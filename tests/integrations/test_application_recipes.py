@@ -1,7 +1,6 @@
-"""Run the code of the applications guide under uvicorn, Celery on Redis, and pytest."""
+"""Run examples/applications under uvicorn, Celery on Redis, and pytest."""
 
 import os
-import re
 import runpy
 import signal
 import socket
@@ -25,7 +24,7 @@ from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/applications.md"
+EXAMPLES = Path(__file__).parents[2] / "examples/applications"
 CORES = 20
 OUTAGE_S = 5
 ACQUIRE_IN_GENERATOR = """
@@ -43,8 +42,9 @@ async def generator():
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     directory = tmp_path_factory.mktemp("project")
-    for code, name in re.findall(r"```python\n(# (\w+\.py).*?)```", GUIDE.read_text(), re.DOTALL):
-        (directory / name).write_text(code + (ACQUIRE_IN_GENERATOR if name == "web.py" else ""))
+    for path in EXAMPLES.glob("*.py"):
+        extra = ACQUIRE_IN_GENERATOR if path.name == "web.py" else ""
+        (directory / path.name).write_text(path.read_text() + extra)
     return directory
 
 

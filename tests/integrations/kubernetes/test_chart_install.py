@@ -269,8 +269,7 @@ def autoscale(release):
     deployments = f"apis/apps/v1/namespaces/{namespace}/deployments"
     spec = {"selector": {"matchLabels": labels}, "template": template}
     plane.create(deployments, {"metadata": {"name": "workers"}, "spec": spec})
-    guide = (CHART.parents[2] / "docs/guides/kubernetes.md").read_text()
-    (hpa,) = re.findall(r"```yaml\n(apiVersion: autoscaling/v2.*?)```", guide, re.DOTALL)
+    hpa = (CHART.parents[2] / "examples/kubernetes/hpa.yaml").read_text()
     hpa += "  behavior: {scaleDown: {stabilizationWindowSeconds: 0}}\n"
     plane.run("kubectl", "-n", namespace, "create", "-f", "-", stdin=hpa)
 
@@ -327,10 +326,9 @@ def restore(release):
     pods = [*release.replicas, store]
     cases = "".join(f'{pod.name}) shift 2; {shlex.join(pod.command())} "$@";;\n' for pod in pods)
     kubectl = f'kubectl() {{ shift 3; [ "$1" != -i ] || shift; case $1 in {cases} esac; }}\n'
-    guide = (CHART.parents[2] / "docs/guides/helm.md").read_text()
-    (script,) = re.findall(r"```sh\nbackup=\S+\n(.*?)```", guide, re.DOTALL)
+    script = (CHART.parents[2] / "examples/kubernetes/restore.sh").read_text()
     (backup,) = store.volumes["backups"].glob("raftalloc.*")
-    script = f"{kubectl}backup={backup.name}\n{script}"
+    script = f"{kubectl}set -- {backup.name}\n{script}"
     subprocess.run(["bash", "-eo", "pipefail"], input=script, text=True, check=True, timeout=120)
     pods[0].process.terminate()
     pods[0].wait()

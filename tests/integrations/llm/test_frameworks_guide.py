@@ -1,4 +1,4 @@
-"""The code in the frameworks guide runs under the real LangGraph."""
+"""The frameworks guide's example runs under the real LangGraph."""
 
 import asyncio
 from typing import TypedDict
@@ -6,12 +6,12 @@ from typing import TypedDict
 import pytest
 
 from raftalloc import ResourceManager
-from tests.doc_examples import ROOT, find_example
+from tests.doc_examples import ROOT, read
 from tools.support.mock_provider.replies import error_reply
 from tools.support.mock_provider.server import REPLY, MockProvider
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy]
-GUIDE = ROOT / "docs/guides/frameworks.md"
+PARTS = ROOT / "examples/frameworks/langgraph_parts.py"
 
 
 class State(TypedDict):
@@ -22,15 +22,15 @@ class State(TypedDict):
 
 @pytest.fixture
 def guide(provider, monkeypatch, tmp_path):
-    """Return the names that the guide's examples define."""
+    """Return the names that the example defines."""
     monkeypatch.setenv("LANGSMITH_TRACING", "false")
     monkeypatch.setenv("OPENAI_API_KEY", "unused")
     monkeypatch.setenv("OPENAI_API_BASE", f"{provider.url}/v1")
     monkeypatch.setattr("raftalloc.ResourceManager", lambda: ResourceManager(data_dir=tmp_path))
     with MockProvider() as backup:
-        names = {"BACKUP_URL": f"{backup.url}/v1"}
-        for text in ("def who", "def think", "def publish", "with_fallbacks"):
-            exec(find_example(GUIDE, "python", text), names)
+        monkeypatch.setenv("BACKUP_URL", f"{backup.url}/v1")
+        names = {}
+        exec(read(PARTS), names)
         yield names
 
 

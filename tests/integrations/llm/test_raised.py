@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import re
 from pathlib import Path
 
 import anthropic
@@ -31,7 +30,7 @@ from tests.integrations.llm.support import (
 from tools.support.mock_provider.replies import error_reply
 
 pytestmark = pytest.mark.slow
-GUIDE = Path(__file__).parents[3] / "docs/guides/frameworks.md"
+RETRYING_CLIENT = Path(__file__).parents[3] / "examples/frameworks/retrying_client.py"
 URL = "http://provider.test/v1/chat/completions"
 each_kind = pytest.mark.parametrize("kind", [RateLimiter, SyncRateLimiter])
 
@@ -164,9 +163,8 @@ def test_bill_equals_the_providers_through_an_outage(team, provider, sdk, raiser
 
 
 def test_guides_retrying_client_takes_a_permit_for_each_attempt(provider):
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     example = {}
-    exec(next(block for block in blocks if "def retrying_client" in block), example)
+    exec(RETRYING_CLIENT.read_text(), example)
     faults = iter([429, 503, 0])
     provider.script = lambda: (status := next(faults)) and error_reply(status, AT_ONCE)
     limiter = recording(RateLimiter)

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from collections import Counter
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
@@ -16,10 +15,12 @@ from raftalloc import (
     ResourceRequest,
     Unavailable,
 )
-from tests.doc_examples import code_blocks
+from tests.doc_examples import ROOT, code_blocks, read
 from tests.manager.fleet import START, register_fleet
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/python.md"
+GUIDE = ROOT / "docs/guides/python.md"
+PROGRAMS = sorted((ROOT / "examples/python").glob("*.py"))
+EXAMPLES = [*code_blocks(GUIDE, "python"), *map(read, PROGRAMS)]
 
 
 def test_allocate_many_returns_each_outcome_and_leaks_nothing_on_invalid_input(run, make):
@@ -219,8 +220,7 @@ def test_endpoints_come_from_the_configuration_file(run, cluster):
 @pytest.mark.parametrize("number", range(9))
 @pytest.mark.slow
 def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
-    examples = code_blocks(GUIDE, "python")
-    examples = [each for each in examples if "notebook" not in each]  # See test_dropped_handles.py.
+    examples = [each for each in EXAMPLES if "notebook" not in each]  # See test_dropped_handles.py.
     examples = [each for each in examples if "ProcessPoolExecutor" not in each]  # It needs a file.
     assert len(examples) == 9
     monkeypatch.chdir(tmp_path)
@@ -231,7 +231,7 @@ def test_python_guide_examples_run(number, tmp_path, monkeypatch, capsys):
 
 @pytest.mark.slow
 def test_python_guide_gives_each_pool_its_own_card_under_forkserver(tmp_path):
-    (example,) = (each for each in code_blocks(GUIDE, "python") if "ProcessPoolExecutor" in each)
+    (example,) = (each for each in EXAMPLES if "ProcessPoolExecutor" in each)
     check = 'import multiprocessing\nassert multiprocessing.get_start_method() == "forkserver"\n'
     (tmp_path / "sweep.py").write_text(check + example)
     output = subprocess.check_output([sys.executable, "sweep.py"], cwd=tmp_path, text=True)
@@ -240,7 +240,7 @@ def test_python_guide_gives_each_pool_its_own_card_under_forkserver(tmp_path):
 
 @pytest.mark.slow
 def test_python_guide_runs_the_jobs_of_one_site_in_turn(tmp_path, monkeypatch, capsys):
-    (example,) = (each for each in code_blocks(GUIDE, "python") if "def crawl" in each)
+    (example,) = (each for each in EXAMPLES if "def crawl" in each)
     monkeypatch.chdir(tmp_path)
     exec(example, {"__name__": "__main__"})
     lines = [line for line in capsys.readouterr().out.splitlines() if "example.com" in line]
@@ -249,7 +249,7 @@ def test_python_guide_runs_the_jobs_of_one_site_in_turn(tmp_path, monkeypatch, c
 
 @pytest.mark.slow
 def test_python_guide_gives_each_customer_its_plan(tmp_path, monkeypatch, capsys):
-    (example,) = (each for each in code_blocks(GUIDE, "python") if "each_agent" in each)
+    (example,) = (each for each in EXAMPLES if "each_agent" in each)
     monkeypatch.chdir(tmp_path)
     program = {"__name__": "recipe"}
     exec(example, program)

@@ -1,6 +1,5 @@
 """Applying a set-up file: at start-up, after an interruption, with prune, and as a tenant."""
 
-import re
 from pathlib import Path
 
 import pytest
@@ -183,8 +182,7 @@ def test_a_tenant_prunes_only_what_it_manages(path):
 
 @pytest.mark.slow
 def test_the_examples_of_the_guide_apply(manager, path):
-    guide = (Path(__file__).parents[3] / "docs/guides/configure.md").read_text(encoding="utf-8")
-    text = "".join(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL))
+    text = (Path(__file__).parents[3] / "examples/every_section.yaml").read_text(encoding="utf-8")
     assert "create reservations.audit/nightly" in apply_text(manager, path, text)
     assert apply_text(manager, path, text) == []
 

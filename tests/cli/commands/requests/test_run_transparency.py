@@ -30,6 +30,7 @@ from tools.support.waiting import WAIT_TIMEOUT_S, until
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 GUIDE = ROOT / "docs/guides/run.md"
+JOBS = ROOT / "examples/jobs"
 PROMISED = r"^(_|RAFTALLOC_\w+|CUDA_VISIBLE_DEVICES|\w+_THREADS|GOMAXPROCS)="
 ENVIRONMENT = f"$RUN env | grep -avE '{PROMISED}' | sort"
 STATE = (
@@ -507,7 +508,7 @@ class TestGuide:
         assert "resume" not in log
 
     def test_own_pool_survives_until_the_program_has_saved(self, environment, manager, tmp_path):
-        program = find_example(GUIDE, "python", "initializer")
+        program = (JOBS / "own_pool.py").read_text()
         program = program.replace("range(-100, 0)))", "range(-100, 0))); open('ready', 'w')")
         # A forked worker would inherit the handler, and survive without the initializer.
         program = program.replace("Executor(2,", "Executor(2, get_context('forkserver'),")
@@ -538,7 +539,7 @@ class TestGuide:
         assert not (tmp_path / "next").exists()
 
     def test_xdist_workers_get_different_cards(self, bash, tmp_path):
-        (tmp_path / "conftest.py").write_text(find_example(GUIDE, "python", "def device"))
+        (tmp_path / "conftest.py").write_text((JOBS / "gpu_fixture.py").read_text())
         (tmp_path / "test_cards.py").write_text(
             "def test_send(device): open('pipe', 'w').write(device)\n"
             "def test_receive(device): assert {open('pipe').read(), device} == {'cuda:0', 'cuda:1'}\n"

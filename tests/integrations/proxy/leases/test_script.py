@@ -13,7 +13,7 @@ import psutil
 import pytest
 import yaml
 
-from tests.doc_examples import ROOT, find_example
+from tests.doc_examples import ROOT, read
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -392,7 +392,7 @@ def test_a_distant_drain_lets_the_command_finish(tenant, manager, start):
 @pytest.mark.usefixtures("_devices")
 def test_the_steps_of_the_guides_workflow_get_their_grants(new_tenant, program, tmp_path):
     tenant = new_tenant(role="operator")
-    workflow = yaml.safe_load(find_example(ROOT / "docs/guides/grpc.md", "yaml", "hold.sh"))
+    workflow = yaml.safe_load(read(ROOT / "examples/github_workflow.yaml"))
     (tmp_path / "ci").mkdir()
     (tmp_path / "ci/hold.sh").symlink_to(SCRIPT)
     (tmp_path / "Makefile").write_text(
