@@ -4,22 +4,21 @@ import asyncio
 import json
 import os
 import signal
-import socket
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Final, Literal, Protocol
-from urllib.parse import urlsplit, urlunsplit
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from raftalloc.errors import InvalidRequest
+from raftalloc.integrations.export.posting import (
+    DETAIL_BYTES,
+    PostFailed,
+    Receiver,
+    is_visible_ascii,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-
-_DETAIL_BYTES: Final = 300
-"""The most hook output that an error quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +79,7 @@ class CommandHook:
                 await process.wait()
                 raise
             if status:
-                output.seek(max(output.seek(0, os.SEEK_END) - _DETAIL_BYTES, 0))
+                output.seek(max(output.seek(0, os.SEEK_END) - DETAIL_BYTES, 0))
                 raise HookFailed(_with_detail(f"the command exited with {status}", output.read()))
 
     def _environment(self, change: NodeChange) -> dict[str, str]:
@@ -94,62 +93,22 @@ class CommandHook:
 
 
 class Webhook:
-    """Posts the change as JSON. Any status but 2xx is a failure; redirects are not followed."""
+    """Posts the change as JSON."""
 
     def __init__(self, url: str, timeout: float, token: str = "") -> None:
-        remedy = "use a URL such as https://provisioner.example.com/nodes"
-        try:
-            parts = urlsplit(url)
-            self._host, self._port = parts.hostname or "", parts.port
-        except ValueError as error:
-            raise InvalidRequest("webhook", f"is not a valid URL: {error}", remedy) from error
-        if parts.scheme not in ("http", "https") or not self._host or not _is_visible_ascii(url):
-            raise InvalidRequest("webhook", "is not a valid HTTP or HTTPS URL", remedy)
-        if parts.username is not None:
-            raise InvalidRequest(
-                "webhook", "has credentials", "set RAFTALLOC_WEBHOOK_TOKEN instead"
-            )
-        if not _is_visible_ascii(token):
+        remedy = "set RAFTALLOC_WEBHOOK_TOKEN instead"
+        self._receiver = Receiver(url, timeout, field="webhook", credentials_remedy=remedy)
+        if not is_visible_ascii(token):
             problem = "has a space or a character that a header cannot carry"
             raise InvalidRequest("RAFTALLOC_WEBHOOK_TOKEN", problem, "use visible ASCII characters")
-        self._connection_type = HTTPSConnection if parts.scheme == "https" else HTTPConnection
-        self._path = urlunsplit(("", "", parts.path or "/", parts.query, ""))
-        self._timeout = timeout
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
 
     async def __call__(self, change: NodeChange) -> None:
-        connection = self._connection_type(self._host, self._port, timeout=self._timeout)
+        headers = {**self._headers, "Idempotency-Key": f"{change.action}:{change.node_id}"}
         try:
-            await asyncio.to_thread(self._post, connection, change)
-        except asyncio.CancelledError:
-            # The socket's timeout alone would not end a response that trickles in.
-            if (open_socket := connection.sock) is not None:
-                with suppress(OSError):
-                    open_socket.shutdown(socket.SHUT_RDWR)
-            raise
-
-    def _post(self, connection: HTTPConnection, change: NodeChange) -> None:
-        headers = {
-            **self._headers,
-            "Content-Type": "application/json",
-            "Idempotency-Key": f"{change.action}:{change.node_id}",
-        }
-        try:
-            connection.request("POST", self._path, change.to_json(), headers)
-            with connection.getresponse() as response:
-                if not HTTPStatus.OK <= response.status < HTTPStatus.MULTIPLE_CHOICES:
-                    problem = f"the webhook returned status {response.status}"
-                    raise HookFailed(_with_detail(problem, response.read1(_DETAIL_BYTES)))
-        except TimeoutError:
-            raise
-        except (OSError, HTTPException, UnicodeError) as error:
-            raise HookFailed(f"the webhook failed: {error!r:.{_DETAIL_BYTES}}") from error
-        finally:
-            connection.close()
-
-
-def _is_visible_ascii(text: str) -> bool:
-    return all("!" <= character <= "~" for character in text)
+            await self._receiver.post(change.to_json(), headers)
+        except PostFailed as error:
+            raise HookFailed(_with_detail(str(error), error.detail)) from error
 
 
 def _with_detail(problem: str, output: bytes) -> str:

@@ -1,1 +1,1 @@
-"""Parts shared by the PostgreSQL and Redis exporters."""
+"""Parts shared by the exporters."""

@@ -1,8 +1,8 @@
 """The loop that drives an exporter through outages of the cluster and the destination.
 
-An exporter keeps no state of its own. Each step reads the cursor from the destination, reads the
-cluster, and writes the data with the new cursor atomically, provided that the cursor is unchanged.
-A step can therefore be interrupted anywhere, and several exporters can run side by side.
+An exporter keeps no state in memory. Each step loads the cursor, reads the cluster, and stores the
+data with the new cursor atomically. A step can therefore be interrupted anywhere. A database does
+so only if the cursor is unchanged, so several of its exporters can run side by side.
 """
 
 import asyncio

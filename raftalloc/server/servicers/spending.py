@@ -18,7 +18,7 @@ from raftalloc.core.model.accounting.billing import CallsBilled
 from raftalloc.core.model.accounting.costs import PricesSet
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quotas.periods import ROLLING
-from raftalloc.core.model.rejections import BUDGET_EXCEEDED
+from raftalloc.core.model.rejections import BUDGET_EXCEEDED, QUOTA_BUDGET_FIELDS
 from raftalloc.core.query.budget_figures import budget_figures, one_off_rate
 from raftalloc.core.quota.spending import request_kinds
 from raftalloc.errors import RaftallocError
@@ -48,8 +48,6 @@ CATCH_UP_EVENTS_MAX: Final = 10_000
 REFUSALS_MAX: Final = 10_000
 _STALE_SHARE: Final = 0.01
 """Recent calls are read again after a minute, or once they have spent this part of a budget."""
-_QUOTA_BUDGET_FIELDS: Final = ("duration_ms", "usage")
-"""The other fields of `BUDGET_EXCEEDED` concern one workflow or delegation."""
 
 logger = get_logger(__name__)
 
@@ -181,7 +179,7 @@ class SpendingMonitor:
         self._bill_changes += CallsBilled in counts
         for event in filter_by_type(entry.events, Refused) if Refused in counts else ():
             assert isinstance(event, Refused)
-            if event.code == BUDGET_EXCEEDED and event.field in _QUOTA_BUDGET_FIELDS:
+            if event.code == BUDGET_EXCEEDED and event.field in QUOTA_BUDGET_FIELDS:
                 self._record_refusal(event, entry.at_ms)
 
     def _record_refusal(self, event: Refused, at_ms: int) -> None:

@@ -1,6 +1,7 @@
-"""`raftalloc export`: print the set-up, or keep a copy of cluster data in PostgreSQL or Redis."""
+"""`raftalloc export`: print the set-up, keep a copy of cluster data elsewhere, or post alerts."""
 
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -38,7 +39,7 @@ class _RedactingGroup(TyperGroup):
 app = typer.Typer(
     cls=_RedactingGroup,
     no_args_is_help=True,
-    help="Export the set-up, or keep cluster data in PostgreSQL or Redis.",
+    help="Export the set-up, keep cluster data in PostgreSQL or Redis, or post alerts.",
 )
 app.command("config")(export_config)
 app.command("schema")(export_schema)
@@ -122,6 +123,43 @@ def redis(
             interval=interval,
             timeout=connection.timeout,
         )
+
+    _export(connection, create, interval, once=once)
+
+
+@app.command()
+@cluster_command
+def webhook(
+    connection: Connection,
+    url: Annotated[
+        str,
+        typer.Argument(
+            metavar="URL",
+            envvar="RAFTALLOC_WEBHOOK_URL",
+            help="An incoming webhook of Slack or Mattermost, or any receiver of JSON.",
+        ),
+    ],
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="File that keeps the position. Default: one for each cluster and URL, "
+            "under XDG_STATE_HOME.",
+        ),
+    ] = None,
+    interval: Interval = 5.0,
+    once: Once = False,
+) -> None:
+    """Post alerts to a chat.
+
+    Reports each warning of a quota's budget and its first refusal in a period, a blocked
+    provider, a lost node, a reservation at risk, and a token that enters its last week.
+    The first run starts at the present. Needs the auditor role. Runs until Ctrl-C or SIGTERM.
+    """
+    from raftalloc.integrations.webhook.exporter import WebhookExporter
+
+    def create(client: Client) -> Exporter:
+        return WebhookExporter(client, url, state, SystemClock())
 
     _export(connection, create, interval, once=once)
 

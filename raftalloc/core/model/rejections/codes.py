@@ -81,5 +81,7 @@ HELD_FOR: Final = "queue"
 """The field of a rejection for resources that are kept for a pending request."""
 KEPT_FROM: Final = "kept_from_ms"
 """The number that gives the time of the oldest retained event."""
+QUOTA_BUDGET_FIELDS: Final = ("duration_ms", "usage")
+"""The other fields of `BUDGET_EXCEEDED` concern one workflow or delegation."""
 RENEWS_AT: Final = "renews_at_ms"
 """The number that gives the time at which an exceeded budget renews."""

@@ -1,0 +1,1 @@
+"""Post alerts about budgets, providers, nodes, reservations and keys to a chat."""
