@@ -9,7 +9,7 @@ import asyncio
 import errno
 import os
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Concatenate, Final
@@ -110,6 +110,8 @@ class Connection:
     stale: bool = False
     config: Config | None = None
     source: Source = _EXPLICIT
+    token: str | None = field(default=None, repr=False)
+    """Replaces the user's own token."""
 
     def tls(self) -> TlsFiles | None:
         """Return the client's TLS files, or None for plaintext."""
@@ -153,6 +155,7 @@ def open_client(connection: Connection) -> Client:
         tls=connection.tls(),
         timeout=connection.timeout,
         stale=connection.stale,
+        token=connection.token,
     )
     expect_cluster(client, partial(clusters.find_known_cluster, connection.endpoints))
     return client

@@ -52,7 +52,8 @@ class AccessMixin(ManagerBase):
     ) -> int:
         """Remove the principal's bindings that match the given arguments, and return their number.
 
-        Removing the last binding also revokes the principal's tokens, unless you pass `keep_tokens`.
+        Removing the last binding also revokes the principal's tokens and cancels its pending requests,
+        unless you pass `keep_tokens`. Its allocations and reservations stay.
 
         Raises:
             Rejected: `UNKNOWN_BINDING` or `LAST_ADMIN`.
@@ -88,7 +89,7 @@ class AccessMixin(ManagerBase):
         await self._client.access.revoke_certificate(request)
 
     async def who_am_i(self) -> access_pb2.WhoAmIResponse:
-        """Return this manager's principal, roles and permissions."""
+        """Return this manager's principal, token ID, roles and permissions."""
         return await self._client.access.who_am_i()
 
     async def can_i(

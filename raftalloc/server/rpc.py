@@ -123,7 +123,8 @@ class Call:
         expires_ms: Expiry of the connection's certificate, or 0.
         replica_id: The replica to which that certificate belongs, if any.
         is_forwarded: Whether that replica acts for the caller.
-        token_expires_ms: Expiry of the bearer token, or 0.
+        token_id: The ID of the bearer token, or 0.
+        token_expires_ms: Its expiry, or 0.
         is_token_expired: Whether that has passed, which only a method that settles usage allows.
         authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
         scope: The part of the cluster that the response may reveal.
@@ -150,6 +151,7 @@ class Call:
     replica_id: str = ""
     is_forwarded: bool = False
     is_token: bool = False
+    token_id: int = 0
     token_expires_ms: int = 0
     is_token_expired: bool = False
     authority: Authority = UNRESTRICTED

@@ -167,7 +167,7 @@ def test_all_interfaces_give_the_same_figures(site):
 
     before = from_python()
     tenant = Client(site.cluster.endpoints, tls=site.cluster.tls, token=site.token)
-    balance = site.run(read_balance(tenant, "vision", "", ["vision"]))["budgets"][0]
+    balance = site.run(read_balance(tenant, "vision", ""))["budgets"][0]
     site.run(tenant.close())
     (forecast,) = site.run(site.manager.analyze_forecast(quota="vision")).budgets
     metrics = fetch_metrics(site.cluster.config, site.cluster.replica_ids[0])

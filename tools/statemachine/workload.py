@@ -1235,7 +1235,11 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     access.Bind: (
         2,
         lambda w: access.Bind(
-            w.pick(*PRINCIPALS), w.pick("agent", "custom"), w.pick("", *QUOTAS), "", c.HIGH
+            w.pick(*PRINCIPALS),
+            w.pick("agent", "custom", access.CALLER),
+            w.pick("", *QUOTAS),
+            "",
+            c.HIGH,
         ),
     ),
     access.Unbind: (

@@ -208,22 +208,26 @@ class AccessChangeResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     CHANGED_COUNT_FIELD_NUMBER: _builtins.int
     REVOKED_TOKEN_COUNT_FIELD_NUMBER: _builtins.int
+    CANCELLED_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """Log index of the change."""
     changed_count: _builtins.int
     """Number of bindings or other entries changed."""
     revoked_token_count: _builtins.int
     """Number of tokens that Unbind revoked together with the principal's last binding."""
+    cancelled_request_count: _builtins.int
+    """Number of pending requests that Unbind cancelled together with the principal's last binding."""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         changed_count: _builtins.int = ...,
         revoked_token_count: _builtins.int = ...,
+        cancelled_request_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_count", b"changed_count", "index", b"index", "revoked_token_count", b"revoked_token_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_request_count", b"cancelled_request_count", "changed_count", b"changed_count", "index", b"index", "revoked_token_count", b"revoked_token_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -262,7 +266,7 @@ Global___BindRequest: _TypeAlias = BindRequest  # noqa: Y015
 @_typing.final
 class UnbindRequest(_message.Message):
     """Request for Access.Unbind. Removes every binding that matches the fields that are set.
-    Removing a principal's last binding also revokes its tokens.
+    Removing a principal's last binding also revokes its tokens and cancels its pending requests.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -285,7 +289,9 @@ class UnbindRequest(_message.Message):
     exact: _builtins.bool
     """Remove only the binding with exactly this role, quota and pool: an empty field is not a wildcard."""
     keep_tokens: _builtins.bool
-    """Keep the principal's tokens. They work again as soon as it has a binding."""
+    """Only suspend the principal: keep its pending requests, and its tokens, which work again as soon
+    as it has a binding.
+    """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Makes retries safe."""
@@ -720,6 +726,8 @@ class WhoAmIResponse(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
     principal: _builtins.str
     """The caller's principal."""
     authenticated_by: _builtins.str
@@ -730,6 +738,8 @@ class WhoAmIResponse(_message.Message):
     """Whether a replica served the read without confirming that it is current."""
     token_expires_ms: _builtins.int
     """The expiry of the caller's token, or 0."""
+    token_id: _builtins.int
+    """The ID of the caller's token, or 0."""
     @_builtins.property
     def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]:
         """The caller's roles."""
@@ -737,6 +747,10 @@ class WhoAmIResponse(_message.Message):
     @_builtins.property
     def limits(self) -> Global___PrincipalLimits:
         """The caller's limits, if any."""
+
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Role]:
+        """With `WhoAmIRequest.principal`, the roles that can be bound."""
 
     def __init__(
         self,
@@ -748,10 +762,12 @@ class WhoAmIResponse(_message.Message):
         index: _builtins.int = ...,
         stale: _builtins.bool = ...,
         token_expires_ms: _builtins.int = ...,
+        token_id: _builtins.int = ...,
+        roles: _abc.Iterable[Global___Role] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticated_by", b"authenticated_by", "grants", b"grants", "index", b"index", "limits", b"limits", "principal", b"principal", "stale", b"stale", "token_expires_ms", b"token_expires_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticated_by", b"authenticated_by", "grants", b"grants", "index", b"index", "limits", b"limits", "principal", b"principal", "roles", b"roles", "stale", b"stale", "token_expires_ms", b"token_expires_ms", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

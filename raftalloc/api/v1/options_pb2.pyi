@@ -75,7 +75,7 @@ class MethodPolicy(_message.Message):
         PERMISSION_VIEW: MethodPolicy._Permission.ValueType  # 3
         """Read allocations, nodes, quotas, events and reports, and run simulations."""
         PERMISSION_ALLOCATE: MethodPolicy._Permission.ValueType  # 4
-        """Request, renew and release allocations, delegate budgets and use rate limits."""
+        """Request, renew and release allocations, and delegate budgets. It implies `call`."""
         PERMISSION_RESERVE: MethodPolicy._Permission.ValueType  # 5
         """Make, trigger and cancel reservations."""
         PERMISSION_NON_PREEMPTIBLE: MethodPolicy._Permission.ValueType  # 6
@@ -102,6 +102,8 @@ class MethodPolicy(_message.Message):
         """Read and export the audit trail, and list roles, bindings and tokens."""
         PERMISSION_MANAGE_ACCESS: MethodPolicy._Permission.ValueType  # 16
         """Change roles and bindings, issue tokens and revoke credentials."""
+        PERMISSION_CALL: MethodPolicy._Permission.ValueType  # 17
+        """Make calls under rate limits and budgets, and read the caller's own balance."""
 
     class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper):
         """The permission needed to call a method. Checks that depend on the request, such as scope,
@@ -117,7 +119,7 @@ class MethodPolicy(_message.Message):
     PERMISSION_VIEW: MethodPolicy.Permission.ValueType  # 3
     """Read allocations, nodes, quotas, events and reports, and run simulations."""
     PERMISSION_ALLOCATE: MethodPolicy.Permission.ValueType  # 4
-    """Request, renew and release allocations, delegate budgets and use rate limits."""
+    """Request, renew and release allocations, and delegate budgets. It implies `call`."""
     PERMISSION_RESERVE: MethodPolicy.Permission.ValueType  # 5
     """Make, trigger and cancel reservations."""
     PERMISSION_NON_PREEMPTIBLE: MethodPolicy.Permission.ValueType  # 6
@@ -144,6 +146,8 @@ class MethodPolicy(_message.Message):
     """Read and export the audit trail, and list roles, bindings and tokens."""
     PERMISSION_MANAGE_ACCESS: MethodPolicy.Permission.ValueType  # 16
     """Change roles and bindings, issue tokens and revoke credentials."""
+    PERMISSION_CALL: MethodPolicy.Permission.ValueType  # 17
+    """Make calls under rate limits and budgets, and read the caller's own balance."""
 
     class _Audit:
         ValueType = _typing.NewType("ValueType", _builtins.int)

@@ -2057,3 +2057,79 @@ class DeleteQuotaResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteQuotaResponse: _TypeAlias = DeleteQuotaResponse  # noqa: Y015
+
+@_typing.final
+class GetBalanceRequest(_message.Message):
+    """Request for Quotas.GetBalance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_TYPE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    MODELS_ONLY_FIELD_NUMBER: _builtins.int
+    agent_type: _builtins.str
+    """The quota that pays. By default it follows from `agent_id` and the caller's bindings, as for a call."""
+    agent_id: _builtins.str
+    """The calling agent."""
+    workflow_id: _builtins.str
+    """The workflow whose budgets to include."""
+    models_only: _builtins.bool
+    """Whether to leave out the budgets."""
+    def __init__(
+        self,
+        *,
+        agent_type: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        workflow_id: _builtins.str = ...,
+        models_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "models_only", b"models_only", "workflow_id", b"workflow_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBalanceRequest: _TypeAlias = GetBalanceRequest  # noqa: Y015
+
+@_typing.final
+class GetBalanceResponse(_message.Message):
+    """Response of Quotas.GetBalance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    HAS_HIDDEN_BUDGETS_FIELD_NUMBER: _builtins.int
+    IS_BLOCKED_ABOVE_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
+    has_hidden_budgets: _builtins.bool
+    """Whether a quota that the caller may not see has a budget that calls spend."""
+    is_blocked_above: _builtins.bool
+    """Whether such a budget has nothing available, or has refused work in the last minute."""
+    index: _builtins.int
+    """Log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
+    @_builtins.property
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
+        """The quota that pays and those above it, nearest first. Each has only its name, its budgets, those
+        of the workflow, and `allowance.models`. One that the caller may not see has only the models.
+        """
+
+    def __init__(
+        self,
+        *,
+        quotas: _abc.Iterable[Global___QuotaUsage] | None = ...,
+        has_hidden_budgets: _builtins.bool = ...,
+        is_blocked_above: _builtins.bool = ...,
+        index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_hidden_budgets", b"has_hidden_budgets", "index", b"index", "is_blocked_above", b"is_blocked_above", "quotas", b"quotas", "stale", b"stale"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBalanceResponse: _TypeAlias = GetBalanceResponse  # noqa: Y015

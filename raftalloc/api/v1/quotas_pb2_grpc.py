@@ -45,6 +45,11 @@ class QuotasStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageResponse.FromString,
                 _registered_method=True)
+        self.GetBalance = channel.unary_unary(
+                '/raftalloc.api.v1.Quotas/GetBalance',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceResponse.FromString,
+                _registered_method=True)
         self.ListQuotas = channel.unary_unary(
                 '/raftalloc.api.v1.Quotas/ListQuotas',
                 request_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ListQuotasRequest.SerializeToString,
@@ -108,6 +113,16 @@ class QuotasServicer(object):
         """Gets the limits and usage of one quota.
 
         Errors: NOT_FOUND (UNKNOWN_QUOTA).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBalance(self, request, context):
+        """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
+        scope, a principal without `view` gets only the allowed models.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, if the caller may not charge that quota).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -210,6 +225,11 @@ def add_QuotasServicer_to_server(servicer, server):
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageResponse.SerializeToString,
             ),
+            'GetBalance': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBalance,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceResponse.SerializeToString,
+            ),
             'ListQuotas': grpc.unary_unary_rpc_method_handler(
                     servicer.ListQuotas,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_quotas__pb2.ListQuotasRequest.FromString,
@@ -306,6 +326,33 @@ class Quotas(object):
             '/raftalloc.api.v1.Quotas/GetQuotaUsage',
             raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetQuotaUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBalance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Quotas/GetBalance',
+            raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_quotas__pb2.GetBalanceResponse.FromString,
             options,
             channel_credentials,
             insecure,

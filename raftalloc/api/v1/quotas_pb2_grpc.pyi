@@ -47,6 +47,12 @@ class QuotasStub:
 
     Errors: NOT_FOUND (UNKNOWN_QUOTA).
     """
+    GetBalance: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.GetBalanceRequest, _quotas_pb2.GetBalanceResponse]
+    """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
+    scope, a principal without `view` gets only the allowed models.
+
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, if the caller may not charge that quota).
+    """
     ListQuotas: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.ListQuotasRequest, _quotas_pb2.ListQuotasResponse]
     """Lists quotas with their limits and usage."""
     ApplyQuotas: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.ApplyQuotasRequest, _quotas_pb2.ApplyQuotasResponse]
@@ -117,6 +123,12 @@ class QuotasAsyncStub(QuotasStub):
     """Gets the limits and usage of one quota.
 
     Errors: NOT_FOUND (UNKNOWN_QUOTA).
+    """
+    GetBalance: _aio.UnaryUnaryMultiCallable[_quotas_pb2.GetBalanceRequest, _quotas_pb2.GetBalanceResponse]  # type: ignore[assignment]
+    """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
+    scope, a principal without `view` gets only the allowed models.
+
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, if the caller may not charge that quota).
     """
     ListQuotas: _aio.UnaryUnaryMultiCallable[_quotas_pb2.ListQuotasRequest, _quotas_pb2.ListQuotasResponse]  # type: ignore[assignment]
     """Lists quotas with their limits and usage."""
@@ -197,6 +209,18 @@ class QuotasServicer(metaclass=_abc_1.ABCMeta):
         """Gets the limits and usage of one quota.
 
         Errors: NOT_FOUND (UNKNOWN_QUOTA).
+        """
+
+    @_abc_1.abstractmethod
+    def GetBalance(
+        self,
+        request: _quotas_pb2.GetBalanceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_quotas_pb2.GetBalanceResponse, _abc.Awaitable[_quotas_pb2.GetBalanceResponse]]:
+        """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
+        scope, a principal without `view` gets only the allowed models.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, if the caller may not charge that quota).
         """
 
     @_abc_1.abstractmethod

@@ -1961,6 +1961,7 @@ class ModelList(_message.Message):
     QUOTA_FIELD_NUMBER: _builtins.int
     MODELS_FIELD_NUMBER: _builtins.int
     quota: _builtins.str
+    """Empty for a quota above a principal that can only make calls."""
     @_builtins.property
     def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See `Allowance.models`."""

@@ -1165,6 +1165,26 @@ class QuotasService(Service):
             stale=stale,
         )
 
+    async def get_balance(
+        self,
+        request: quotas_pb2.GetBalanceRequest,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> quotas_pb2.GetBalanceResponse:
+        """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
+        scope, a principal without `view` gets only the allowed models.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, if the caller may not charge that quota).
+        """
+        return await self._caller.read(
+            self._method("GetBalance"),
+            request,
+            quotas_pb2.GetBalanceResponse,
+            timeout=timeout,
+            stale=stale,
+        )
+
     async def list_quotas(
         self,
         request: quotas_pb2.ListQuotasRequest | None = None,

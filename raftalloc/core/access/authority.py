@@ -41,7 +41,7 @@ class Grant:
 
     def includes(self, permission: str) -> bool:
         """Return whether the role has a permission that this binding's scope can confer."""
-        return permission in self.permissions and (
+        return access.implies(self.permissions, permission) and (
             self.is_cluster_wide or permission not in access.CLUSTER_PERMISSIONS
         )
 
@@ -70,6 +70,7 @@ class Authority:
     Attributes:
         grants: The principal's grants that include the permission.
         scope: The part of the cluster that replies may reveal.
+        only_calls: Whether the principal has no other way to learn of the quotas above that scope.
     """
 
     def __init__(self, principal: str, permission: str, grants: Sequence[Grant]) -> None:
@@ -80,6 +81,9 @@ class Authority:
         self._all_grants = grants
         self.manages_all_nodes = any(
             each.is_cluster_wide for each in _select(grants, access.MANAGE_NODES)
+        )
+        self.only_calls = permission == access.CALL and not (
+            _select(grants, access.VIEW) or _select(grants, access.ALLOCATE)
         )
         self._is_unlimited = any(
             each.is_cluster_wide and each.max_priority == CRITICAL for each in self.grants

@@ -45,6 +45,11 @@ class TenantView:
             name in self.state.tenant_names(own) for own in self.scope.quotas
         )
 
+    def hidden_ancestors(self) -> list[str]:
+        """Return the quotas above the scope's subtrees."""
+        names = (name for own in self.scope.quotas for name in self.state.tenant_names(own))
+        return [name for name in names if not self.sees_quota(name)]
+
     def sees_owner(self, owner: Owner | None) -> bool:
         return self.scope.is_cluster_wide or (
             owner is not None

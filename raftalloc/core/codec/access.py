@@ -14,7 +14,7 @@ from raftalloc.core.state.access import Access
 
 def encode_access(tables: Access) -> Iterator[bytes]:
     """Capture the state now, and return an iterator that encodes one record per step."""
-    optional = [tables.node_owners, tables.protected_time]
+    optional = [tables.node_owners, tables.protected_time, tables.revoked_tokens]
     while optional and not optional[-1]:
         optional.pop()
     header = pack([tables.version, tables.default_role, list(tables.bindings), *optional])
@@ -33,7 +33,9 @@ def decode_access(packed: Sequence[Any]) -> Access:
     )
     tables = Access()
     tables.version, tables.default_role = int(version), str(default_role)
-    tables.node_owners, protected_time = dict(*optional[:1]), dict(*optional[1:])
+    tables.node_owners, protected_time = dict(*optional[:1]), dict(*optional[1:2])
+    revoked_tokens = dict(*optional[2:])
+    tables.revoked_tokens = {digest: tuple(each) for digest, each in revoked_tokens.items()}
     tables.protected_time = {name: list(map(tuple, each)) for name, each in protected_time.items()}
     tables.bindings = dict.fromkeys(principals, ())
     for binding in _decode(access.RoleBound, bindings):

@@ -2,7 +2,8 @@
 
 The second and third fields of an `Outcome` are the ID created or affected (0 for none) and the number
 of changes. `ClaimNodes` is the exception: it reports 0 however many nodes it claims.
-`Unbind` reports the number of tokens that it revoked in the fourth field.
+`Unbind` reports the number of requests that it cancelled in the second field, and of tokens that it
+revoked in the fourth.
 
 A principal whose last binding is removed stays in the table as a former principal, so that it does
 not fall back to the default role, which is for unknown principals.
@@ -16,6 +17,7 @@ from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.cluster.access import AccessCommand, RoleBound
+from raftalloc.core.model.events import CANCELLED, Withdrawn
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
@@ -49,7 +51,7 @@ def change_access(state: State, command: AccessCommand) -> Decision:
 
 def _bind(state: State, command: access.Bind) -> Decision:
     bindings = state.access.bindings
-    if not state.access.permissions(command.role):  # Covers built-in and custom roles.
+    if command.role not in state.access.role_names(state.rules):
         return Rejection(rejections.UNKNOWN_ROLE, "role", command.role)
     is_full = command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX
     # With the rule `operator_headroom`, applying `RoleBound` forgets a former principal to make room.
@@ -89,7 +91,20 @@ def _unbind(state: State, command: access.Unbind) -> Decision:
     ]
     for token in tokens:
         yield access.TokenRevoked(token.token_id, token.principal)
-    return Outcome(DONE, 0, len(removed), len(tokens))
+    withdrawals = _build_withdrawals(state, command.principal)
+    yield from withdrawals
+    return Outcome(DONE, len(withdrawals), len(removed), len(tokens))
+
+
+def _build_withdrawals(state: State, principal: str) -> list[Withdrawn]:
+    """Cancel the pending requests of a removed principal, which could neither use nor release a grant."""
+    if not (state.rules.waits_end_with_bindings and state.queue.principal_counts.get(principal)):
+        return []
+    return [
+        Withdrawn(key, CANCELLED, each.remaining, each.queued.agent_id, each.queued.workflow_id)
+        for key, each in work.counted(sorted(state.queue.requests.items()), 1)
+        if each.queued.principal == principal
+    ]
 
 
 def _matches(command: access.Unbind, binding: RoleBound) -> bool:
@@ -115,6 +130,13 @@ def _set_role(state: State, command: access.SetRole) -> Decision:
     roles = state.access.roles
     if command.name not in roles and len(roles) >= access.ROLES_MAX:
         return _limit_reached("roles", access.ROLES_MAX)
+    if (
+        command.name == access.CALLER
+        and command.name not in roles
+        and _is_in_use(state, access.CALLER)
+    ):
+        # Replacing the built-in role would widen every key that has it.
+        return Rejection(rejections.ROLE_IN_USE, "role.name", command.name)
     yield access.RoleDefined(command.name, command.permissions)
     return Outcome(DONE, 0, 1)
 
@@ -122,16 +144,20 @@ def _set_role(state: State, command: access.SetRole) -> Decision:
 def _delete_role(state: State, name: str) -> Decision:
     if name not in state.access.roles:
         return Rejection(rejections.UNKNOWN_ROLE, "name", name)
-    if name == state.access.default_role or any(
-        binding.role == name for binding in _all_bindings(state)
-    ):
+    if _is_in_use(state, name):
         return Rejection(rejections.ROLE_IN_USE, "name", name)
     yield access.RoleDeleted(name)
     return Outcome(DONE, 0, 1)
 
 
+def _is_in_use(state: State, role: str) -> bool:
+    return role == state.access.default_role or any(
+        binding.role == role for binding in _all_bindings(state)
+    )
+
+
 def _set_default_role(state: State, role: str) -> Decision:
-    if role != access.NO_ROLE and not state.access.permissions(role):
+    if role != access.NO_ROLE and role not in state.access.role_names(state.rules):
         return Rejection(rejections.UNKNOWN_ROLE, "role", role)
     yield access.DefaultRoleSet(role)
     return Outcome(DONE, 0, 1)

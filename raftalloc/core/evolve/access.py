@@ -37,11 +37,20 @@ def apply_access_event(state: State, event: AccessEvent) -> None:
         case access.TokenIssued():
             valid = (each for each in tables.tokens.values() if each.expires_ms > state.now_ms)
             tables.tokens = {each.digest: each for each in (*valid, event)}
+            tables.revoked_tokens = {
+                digest: (principal, expires_ms)
+                for digest, (principal, expires_ms) in tables.revoked_tokens.items()
+                if expires_ms > state.now_ms and digest != event.digest
+            }
             state.next_id = max(state.next_id, event.token_id + 1)
         case access.TokenRevoked():
             token = tables.find_token(event.token_id)
             assert token is not None, "revoked a token that does not exist"
             del tables.tokens[token.digest]
+            if state.rules.remembered_tokens:
+                tables.revoked_tokens[token.digest] = token.principal, token.expires_ms
+                if len(tables.revoked_tokens) > access.TOKENS_MAX:
+                    del tables.revoked_tokens[next(iter(tables.revoked_tokens))]
         case access.CertificateRevoked():
             tables.revoked[event.serial] = event
         case access.PrincipalLimitsSet():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.core.model.accounting.costs import DISCOUNT, LIST, PricesSet, SetPrices
 from raftalloc.core.model.accounting.price_history import effective_times
+from raftalloc.core.model.cluster.access import CALL, SetRole
 from raftalloc.core.model.commands import Allocate, Cordon, Uncordon
 from raftalloc.core.model.fleet.cards import ReportCards
 from raftalloc.core.model.rules import PREVIOUS_RULES, RULES_14
@@ -43,6 +44,8 @@ def required_rules(command: Command) -> int:
     )
     if isinstance(command, SetPrices):
         is_new = is_new or not _is_readable(command)
+    if isinstance(command, SetRole):
+        is_new = CALL in command.permissions
     return RULES_14 if is_new else PREVIOUS_RULES
 
 

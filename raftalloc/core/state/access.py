@@ -16,6 +16,7 @@ from raftalloc.core import work
 from raftalloc.core.model.cluster.access import (
     ADMIN,
     BUILT_IN_ROLES,
+    CALLER,
     LOCAL,
     NO_ROLE,
     CertificateRevoked,
@@ -25,6 +26,7 @@ from raftalloc.core.model.cluster.access import (
     TokenIssued,
 )
 from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.rules import Rules
 from raftalloc.core.state.reservations.protected_time import Window
 
 INITIAL_BINDING: Final = RoleBound(LOCAL, ADMIN, "", "", CRITICAL)
@@ -42,6 +44,8 @@ class Access:
         roles: The custom roles by name. The built-in ones are not stored.
         default_role: Empty until it is set; the configuration file decides until then.
         tokens: By digest. Expired tokens remain until the next one is issued.
+        revoked_tokens: The principal and expiry of the latest `TOKENS_MAX` revoked tokens, by digest.
+            Expired ones remain until the next token is issued.
         revoked: By certificate serial number.
         limits: By principal.
         node_owners: The principal that owns each node, for the limit on `REGISTER_NODES`.
@@ -55,6 +59,7 @@ class Access:
         self.roles: dict[str, RoleDefined] = {}
         self.default_role = ""
         self.tokens: dict[str, TokenIssued] = {}
+        self.revoked_tokens: dict[str, tuple[str, int]] = {}
         self.revoked: dict[str, CertificateRevoked] = {}
         self.limits: dict[str, PrincipalLimitsSet] = {}
         self.node_owners: dict[str, str] = {}
@@ -64,6 +69,12 @@ class Access:
         """Return a role's permissions, or nothing if there is no such role."""
         custom = self.roles.get(role)
         return custom.permissions if custom else BUILT_IN_ROLES.get(role, ())
+
+    def role_names(self, rules: Rules) -> list[str]:
+        """Return the roles that can be bound: the built-in ones, then the custom ones."""
+        has_caller = rules.caller_role and CALLER not in self.roles
+        built_in = (name for name in BUILT_IN_ROLES if has_caller or name != CALLER)
+        return [*built_in, *sorted(self.roles)]
 
     def all_bindings(self) -> list[RoleBound]:
         return [binding for bindings in self.bindings.values() for binding in bindings]

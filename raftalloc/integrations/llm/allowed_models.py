@@ -79,6 +79,8 @@ def find_rejection(lists: Sequence[ModelList], models: Sequence[str]) -> Rejecte
                 remedy = "call a listed model"
             else:
                 continue
+            if not quota:  # A key that can only make calls may not see the lists above it.
+                return Rejected(MODEL_NOT_ALLOWED, problem, field="model", remedy=remedy)
             return Rejected(
                 MODEL_NOT_ALLOWED,
                 f"{problem}; quota {quota} allows only {format_models(patterns)}",

@@ -46,7 +46,7 @@ _TOKEN_COUNTING: Final = _Endpoints(
 )
 # Other APIs have this path too, so only the body shows that an unknown host runs a model there.
 _DECISIONS: Final = re.compile(rf"{_BASE}/decisions")
-_MODEL_LIST: Final = re.compile(rf"{_BASE}/models(/[\w.:@/-]+)?")
+_MODEL_LIST: Final = re.compile(rf"{_BASE}/models(/(?P<model>[\w.:@/-]+))?")
 _UPLOADS: Final = ("/audio/transcriptions", "/audio/translations", "/images/edits")
 _STORED_RESPONSE: Final = re.compile(
     r"/(?:responses|chat/completions|interactions)/(?!compact$|input_tokens$)([^/]+)(?:/cancel)?$"
@@ -92,6 +92,12 @@ def is_standard_model_call(method: str, path: str) -> bool:
     """Check for a generation or an embedding at a provider's usual path, which names no stored data."""
     is_known = _GENERATION.standard.fullmatch(path) or _EMBEDDING.standard.fullmatch(path)
     return method == "POST" and bool(is_known or _DECISIONS.fullmatch(path))
+
+
+def listed_model(path: str) -> str | None:
+    """Return the model that a GET of `path` describes, "" for the list of models, or else None."""
+    match = _MODEL_LIST.fullmatch(path)
+    return (match["model"] or "") if match else None
 
 
 def is_standard_free_call(method: str, path: str) -> bool:

@@ -13,12 +13,13 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.credit import OutagePolicy
 from raftalloc.client.throttle.registry import Identity, LimiterRegistry
-from raftalloc.core.model.cluster.access import ALLOCATE, VIEW
+from raftalloc.core.model.cluster.access import ALLOCATE, CALL, VIEW, implies
 from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW
 from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Unauthenticated
 from raftalloc.integrations.proxy.balance import read_balance
 from raftalloc.integrations.proxy.errors import overloaded
 from raftalloc.integrations.proxy.headers import AGENT, PRIORITY, QUOTA, WORKFLOW
+from raftalloc.integrations.proxy.models.allowed import ModelLists
 from raftalloc.runtime.system import SystemClock
 from raftalloc.tracing.switch import leave_trace
 from raftalloc.values.keywords import parse_enum
@@ -48,7 +49,8 @@ class Account:
 
     def __init__(self, client: Client, timeout: float, outage: OutagePolicy | None = None) -> None:
         self.principal = ""
-        self.can_view = False
+        self.can_view = self.can_allocate = False
+        self._model_lists = ModelLists(client)
         self.calls: set[OpenCall] = set()
         self._now = asyncio.get_running_loop().time
         self.used_at = self._now()
@@ -115,8 +117,16 @@ class Account:
             "principal": self.principal,
             "quota": quota,
             "token_expires_at": expires_at and expires_at.isoformat(),
-            **await read_balance(self.client, quota, workflow, self._ceilings),
+            **await read_balance(self.client, quota, workflow),
         }
+
+    async def allowed_models(self, headers: Mapping[str, str]) -> Callable[[str], bool] | None:
+        """Return a test for the models that the caller may call, or None for all. Raises `RaftallocError`."""
+        agent, quota = [
+            check_name(headers.get(each, ""), field=each, optional=True) for each in (AGENT, QUOTA)
+        ]
+        quotas = [quota] if quota else sorted(filter(None, self._ceilings)) or [""]
+        return await self._model_lists.read(tuple(quotas), agent or self.principal)
 
     def refresh(self) -> None:
         """Check the token in the background, if it is in use or its last check failed."""
@@ -179,17 +189,18 @@ class Account:
     def _accept(self, identity: WhoAmIResponse) -> None:
         ceilings: dict[str, int] = {}
         for grant in identity.grants:
-            if ALLOCATE in grant.permissions:
+            if implies(grant.permissions, CALL):
                 quota = grant.binding.quota
                 ceilings[quota] = max(grant.binding.max_priority, ceilings.get(quota, 0))
         if not ceilings:
             raise Forbidden(
-                f"principal {identity.principal} does not have the permission {ALLOCATE}; an "
-                f"administrator can run `raftalloc auth bind {identity.principal} --role agent "
+                f"principal {identity.principal} does not have the permission {CALL}; an "
+                f"administrator can run `raftalloc auth bind {identity.principal} --role caller "
                 "--scope QUOTA`"
             )
         self.principal = identity.principal
         self.can_view = any(VIEW in grant.permissions for grant in identity.grants)
+        self.can_allocate = any(ALLOCATE in grant.permissions for grant in identity.grants)
         self._ceilings = ceilings
         self._expires_ms = identity.token_expires_ms
         self._verified_at = self._now()

@@ -27,6 +27,7 @@ from raftalloc.integrations.proxy.leases import errors as lease_errors
 from raftalloc.integrations.proxy.leases import routes
 from raftalloc.integrations.proxy.leases.details import Details
 from raftalloc.integrations.proxy.leases.requests import LEASE_BODY_BYTES_MAX
+from raftalloc.integrations.proxy.models import listing
 from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay, open_session
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, find_route
 
@@ -112,12 +113,27 @@ class Gateway:
             self.calls.take(account.principal)
             try:
                 checked = _Request(request, call, route, account, headers, credential.token)
+                if (filtered := await self._filter_models(checked)) is not None:
+                    return filtered
                 with contextlib.closing(await self._start(checked)) as relay:
                     return await relay.respond(request, call)
             finally:
                 self.calls.release(account.principal)
         finally:
             account.calls.remove(call)
+
+    async def _filter_models(self, request: _Request) -> web.StreamResponse | None:
+        """Answer a request for the list of models, if the caller may call only some."""
+        http, route = request.http, request.route
+        model = listing.find_subject(http.method, route)
+        if model is None or not (is_allowed := await request.account.allowed_models(http.headers)):
+            return None
+        if model:
+            listing.check_model(model, is_allowed)
+            return None
+        return await listing.respond(
+            http, request.call, self._session, route, request.headers, is_allowed
+        )
 
     async def _serve_lease(self, request: web.BaseRequest, call: OpenCall) -> web.Response:
         call.upstream = OWN_NAME

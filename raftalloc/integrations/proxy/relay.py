@@ -121,6 +121,13 @@ class Relay:
             await self._pass_on(await self._open_stream(request, call))
         return self._usage.is_rejected
 
+    async def read_whole(self, size_max: int) -> bytes | None:
+        """Return the response's body instead of passing it on, or None if it is too large."""
+        content = bytearray(self._ahead)
+        while not self._has_ended and len(content) <= size_max:
+            content += await self._read()
+        return bytes(content) if len(content) <= size_max else None
+
     async def respond(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Pass on the response. Raises `ProxyError`, or `ConnectionError` if the caller has gone."""
         status = self._response.status

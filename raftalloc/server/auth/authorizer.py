@@ -12,7 +12,7 @@ from raftalloc.core.access.authority import Authority
 from raftalloc.core.model.cluster import access
 from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
 from raftalloc.server import validation
-from raftalloc.server.auth import redaction
+from raftalloc.server.auth import quotas_above, redaction
 from raftalloc.server.auth.call_limits import CallLimits
 from raftalloc.server.rpc import ANONYMOUS, AUTHORIZATION
 from raftalloc.server.status import CertificateExpired
@@ -136,6 +136,8 @@ class Authorizer:
     def redact(self, call: Call, response: Message) -> None:
         if view := call.view(self._engine.state):
             redaction.redact(view, response)
+            if call.authority.only_calls:
+                quotas_above.redact(view, response)
 
     def redact_error(self, call: Call, error: Rejected) -> Rejected:
         view = call.view(self._engine.state)
@@ -178,13 +180,18 @@ class Authorizer:
             if call.principal == ANONYMOUS:
                 raise Unauthenticated("this port needs a bearer token; set RAFTALLOC_TOKEN")
             return False
-        token = tables.tokens.get(_bearer_digest(header))
+        digest = _bearer_digest(header)
+        token = tables.tokens.get(digest)
         now_ms = max(self._engine.state.now_ms, self._cluster_clock.expiry_ms())
         if token is None:
+            principal, expires_ms = tables.revoked_tokens.get(digest, ("", 0))
+            if expires_ms > now_ms:  # The audit trail shows whose leaked key is still in use.
+                call.principal, call.token_expires_ms = principal, expires_ms
             # The certificate can be that of a UI or a proxy, and must not be blamed for the token.
             if not call.token_expires_ms:  # An open call still knows whose token was revoked.
                 call.principal = ANONYMOUS
             raise invalid_token()
+        call.token_id = token.token_id
         call.token_expires_ms = token.expires_ms
         call.is_token_expired = token.expires_ms <= now_ms
         call.principal = token.principal

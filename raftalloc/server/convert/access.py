@@ -111,8 +111,15 @@ def parse_set_limits(request: pb.SetPrincipalLimitsRequest) -> access.SetPrincip
 
 
 def change_response(_request: object, outcome: Outcome, _state: State) -> pb.AccessChangeResponse:
+    return pb.AccessChangeResponse(index=outcome.index, changed_count=outcome.count)
+
+
+def unbind_response(_request: object, outcome: Outcome, _state: State) -> pb.AccessChangeResponse:
     return pb.AccessChangeResponse(
-        index=outcome.index, changed_count=outcome.count, revoked_token_count=outcome.token
+        index=outcome.index,
+        changed_count=outcome.count,
+        revoked_token_count=outcome.token,
+        cancelled_request_count=outcome.subject,
     )
 
 
@@ -153,6 +160,7 @@ def _parse_name(field: str, name: str) -> str:
 
 
 def _parse_custom_role(name: str) -> str:
-    if _parse_name("name", name).lower() in (*access.BUILT_IN_ROLES, access.NO_ROLE):
+    lowercase = _parse_name("name", name).lower()
+    if lowercase != access.CALLER and lowercase in (*access.BUILT_IN_ROLES, access.NO_ROLE):
         raise InvalidRequest("name", f"{name} is built in", "choose another name")
     return name

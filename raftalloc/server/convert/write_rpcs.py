@@ -190,7 +190,7 @@ _ROWS: Final = (
     WriteRpc(throttle_pb2.SetLimitRequest, throttle_requests.parse_set_limit, set_limit_response),
     WriteRpc(throttle_pb2.DeleteLimitRequest, throttle_requests.parse_delete_limit),
     WriteRpc(access_pb2.BindRequest, access.parse_bind, access.change_response),
-    WriteRpc(access_pb2.UnbindRequest, access.parse_unbind, access.change_response),
+    WriteRpc(access_pb2.UnbindRequest, access.parse_unbind, access.unbind_response),
     WriteRpc(access_pb2.SetRoleRequest, access.parse_set_role, access.change_response),
     WriteRpc(access_pb2.DeleteRoleRequest, access.parse_delete_role, access.change_response),
     WriteRpc(

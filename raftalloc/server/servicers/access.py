@@ -42,14 +42,7 @@ class AccessServicer:
             bindings=[
                 convert.binding_to_proto(each) for each in bindings if only in ("", each.principal)
             ],
-            roles=[
-                pb.Role(
-                    name=name,
-                    permissions=tables.permissions(name),
-                    built_in=name in access.BUILT_IN_ROLES,
-                )
-                for name in (*access.BUILT_IN_ROLES, *sorted(tables.roles))
-            ],
+            roles=self._list_roles(),
             former_principals=sorted(
                 name for name, held in tables.bindings.items() if not held and only in ("", name)
             ),
@@ -72,6 +65,16 @@ class AccessServicer:
             index=self._engine.index,
         )
 
+    def _list_roles(self) -> list[pb.Role]:
+        state = self._engine.state
+        tables = state.access
+        return [
+            pb.Role(
+                name=name, permissions=tables.permissions(name), built_in=name not in tables.roles
+            )
+            for name in tables.role_names(state.rules)
+        ]
+
     async def WhoAmI(self, request: pb.WhoAmIRequest, call: Call) -> pb.WhoAmIResponse:
         if principal := validation.optional_name("principal", request.principal):
             return self._describe_token(principal, call)
@@ -80,6 +83,7 @@ class AccessServicer:
         return pb.WhoAmIResponse(
             principal=call.principal,
             authenticated_by=method,
+            token_id=call.token_id,
             token_expires_ms=call.token_expires_ms,
             grants=[_grant_to_proto(call.principal, each) for each in call.authority.grants],
             limits=convert.limits_to_proto(limits) if limits else None,
@@ -98,6 +102,7 @@ class AccessServicer:
         return pb.WhoAmIResponse(
             principal=principal,
             authenticated_by="token",
+            roles=self._list_roles(),
             grants=[_grant_to_proto(principal, each) for each in grants],
             limits=convert.limits_to_proto(limits) if limits else None,
             index=self._engine.index,

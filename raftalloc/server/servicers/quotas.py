@@ -20,6 +20,7 @@ from raftalloc.server.convert import quotas
 from raftalloc.server.convert.budget_holders import BudgetHolders
 from raftalloc.server.edits.in_flight import quota_subject
 from raftalloc.server.edits.quotas import check_quota_patch, resolve_quota
+from raftalloc.server.servicers import balance
 from raftalloc.server.servicers.spending import find_account
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service.reads.past_states import LogPosition
@@ -94,6 +95,18 @@ class QuotasServicer:
         now_ms = self._spending.now_ms if self._spending else state.now_ms
         if call.scope.covers(state, name):  # The quota may have moved during the wait.
             _add_holders(state, response.quota, call.view(state), now_ms)
+        return response
+
+    async def GetBalance(
+        self, request: quotas_pb2.GetBalanceRequest, call: Call
+    ) -> quotas_pb2.GetBalanceResponse:
+        payer = balance.find_payer(self._engine.state, request, call)
+        found = balance.list_quotas(self._engine.state, request, payer, call.principal)
+        await self._add_outlook(found, call)
+        state = self._engine.state
+        now_ms = self._spending.now_ms if self._spending else state.now_ms
+        response = balance.build_response(state, found, payer, call, now_ms)
+        response.index = self._engine.index
         return response
 
     async def PreviewQuota(

@@ -159,7 +159,7 @@ class ThrottleReads:
         agents = agent_buckets.count_agents(state.throttle.provider(name))
         largest = max(agents, key=agents.__getitem__, default="")
         view = call.view(state)
-        if not largest or (view and not view.sees_limit(largest)):
+        if not largest or call.authority.only_calls or (view and not view.sees_limit(largest)):
             return error
         message = (
             f"{error.message}; {describe_limit(name, largest)} has the most, {agents[largest]}"

@@ -31,6 +31,7 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.auth.quotas import check_delegation, confine_change, confine_rate_limit
+from raftalloc.server.auth.quotas_above import replace_rejection
 from raftalloc.server.budget_warnings import BudgetWatch
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
@@ -338,7 +339,15 @@ class Writer:
     def commit_or_raise(self, envelope: CommandEnvelope, call: Call) -> Steps[Outcome]:
         """Like `commit`, but raise Rejected for a rejection."""
         result = yield from self.commit(envelope, call)
+        if call.authority.only_calls:
+            self._raise_if_rejected_above(result.outcomes[0], call)
         return self.raise_if_rejected(envelope, result.outcomes[0])
+
+    def _raise_if_rejected_above(self, outcome: Outcome, call: Call) -> None:
+        """Raise a rejection by a quota above the caller's scope without that quota's name and figures."""
+        view = call.view(self._engine.state) if outcome.status == REJECTED else None
+        if view and outcome.rejection and (error := replace_rejection(view, outcome.rejection)):
+            raise error
 
     def _set_trailers(self, call: Call, result: ProposalResult) -> None:
         call.trailing[INDEX] = str(result.index)
@@ -399,6 +408,8 @@ class Writer:
         envelope = self.build_envelope(command, idempotency, call)
         result = await self.submit([envelope], call)
         outcome = result.outcomes[0]
+        if call.authority.only_calls:
+            self._raise_if_rejected_above(outcome, call)
         view = None
         if outcome.status == REJECTED:
             view = TenantView(self._engine.state, call.authority.scope_of(VIEW), call.principal)

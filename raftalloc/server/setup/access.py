@@ -17,6 +17,7 @@ from raftalloc.config.source import Section
 from raftalloc.core.model.cluster import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, Command
 from raftalloc.core.model.rejections import UNKNOWN_BINDING
+from raftalloc.core.model.required_rules import RULES_REMEDY
 from raftalloc.errors import Forbidden, Rejected
 from raftalloc.server.convert import access as convert
 from raftalloc.server.setup.handler import (
@@ -82,6 +83,7 @@ class BindingHandler(Handler[pb.Binding]):
     def __init__(self) -> None:
         self._undefined_scopes: set[str] = set()  # As of `read`, for `export`.
         self._token_counts = Counter[str]()  # By principal, as of `read`.
+        self._has_caller_role = True  # As of `read`.
 
     def parse(self, config: Config) -> Entries[pb.Binding]:
         entries = {}
@@ -102,6 +104,7 @@ class BindingHandler(Handler[pb.Binding]):
     async def read(self, client: Client) -> Entries[pb.Binding]:
         listing = await client.access.list_access()
         self._token_counts = Counter(each.principal for each in listing.tokens)
+        self._has_caller_role = any(each.name == access.CALLER for each in listing.roles)
         # A binding to a deleted quota allows nothing here, but would work in a new cluster.
         deleted = set(listing.deleted_quotas)
         with suppress(Forbidden):  # A custom role may manage access without seeing quotas.
@@ -118,6 +121,11 @@ class BindingHandler(Handler[pb.Binding]):
     def resolve(self, wanted: Entries[pb.Binding], context: Context) -> Entries[pb.Binding]:
         for entry in wanted.values():
             _check_role(entry, context)
+            is_built_in = access.CALLER not in context.result["roles"]
+            if entry.request.role == access.CALLER and is_built_in and not self._has_caller_role:
+                raise entry.error(
+                    "", f"the role {access.CALLER} needs rules version 14", RULES_REMEDY
+                )
         if "quotas" in context.result:  # Otherwise the caller cannot see them.
             self._check_quotas(wanted, context)
         result = super().resolve(wanted, context)
@@ -125,7 +133,7 @@ class BindingHandler(Handler[pb.Binding]):
             name: each.settings["permissions"]
             for name, each in context.current.get("roles", {}).items()
         }
-        roles |= access.BUILT_IN_ROLES
+        roles = access.BUILT_IN_ROLES | roles
         for name, entry in context.current.get(self.section, {}).items():
             binding = entry.request
             is_own = binding.principal == context.principal and not (binding.quota or binding.pool)

@@ -142,6 +142,7 @@ def permissions(roles, principal, tables=None):
 
 def test_default_role_and_configured_lists_apply():
     withheld = {access.NON_PREEMPTIBLE, access.TERMINATE, access.AUDIT, access.MANAGE_ACCESS}
+    withheld.add(access.CALL)  # `allocate` implies it.
     assert permissions(Roles(), "bob") == set()
     assert permissions(Roles(default="legacy"), "bob") == set(access.PERMISSIONS) - withheld
     assert permissions(Roles(), "local") == set(access.PERMISSIONS)

@@ -11,7 +11,7 @@ from raftalloc.errors import Forbidden, InvalidRequest, Rejected
 from raftalloc.server.rpc import SERVICES, permission_name
 from tests.server.auth.support import run
 
-EVERYONE = "nobody admin operator quota-admin agent node auditor viewer legacy"
+EVERYONE = "nobody admin operator quota-admin agent caller node auditor viewer legacy"
 READERS = "admin operator quota-admin agent auditor viewer legacy"
 HOLDERS = "admin operator agent legacy"
 FLEET = "admin operator legacy"
@@ -36,10 +36,12 @@ ALLOWED = {
     HOLDERS: """
         Allocator.Allocate Allocator.AllocateBatch Allocator.Apply Allocator.AllocateStream
         Allocator.Renew Allocator.Resize Allocator.Release Allocator.Cancel Quotas.DelegateBudget
-        Quotas.ReturnBudget Throttle.Acquire Throttle.Settle Throttle.Draw Throttle.AwaitTurn
-        Reservations.Reserve
+        Quotas.ReturnBudget Reservations.Reserve
         Allocator.RenewWait Reservations.Cancel Reservations.Trigger Analytics.ReportUse
         Queue.Prioritize
+    """,
+    HOLDERS + " caller": """
+        Throttle.Acquire Throttle.Settle Throttle.Draw Throttle.AwaitTurn Quotas.GetBalance
     """,
     "admin operator": "Allocator.Terminate",
     FLEET + " node": "Fleet.RegisterNode Fleet.Heartbeat",
@@ -125,5 +127,24 @@ def test_each_role_can_call_exactly_its_methods(scope):
                 if role in roles and not (scope and name.endswith("!"))
             }
             assert allowed == expected, role
+
+    run(scenario)
+
+
+def test_caller_adds_only_calls_and_its_balance_to_what_any_role_may_do():
+    policy = options_pb2.MethodPolicy
+    for_any_role = {
+        name
+        for name, method in METHODS.items()
+        if method.GetOptions().Extensions[options_pb2.policy].permission
+        in (policy.PERMISSION_AUTHENTICATED, policy.PERMISSION_ANY_ROLE)
+    }
+    calls = {f"Throttle.{each}" for each in ("Draw", "AwaitTurn", "Acquire", "Settle")}
+
+    async def scenario(harness):
+        await harness.bind("acme", "caller", quota="acme")
+        transport = await harness.transport("acme")
+        allowed = {name for name, each in METHODS.items() if not await is_denied(transport, each)}
+        assert allowed - for_any_role == {*calls, "Quotas.GetBalance"}
 
     run(scenario)

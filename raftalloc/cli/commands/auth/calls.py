@@ -38,6 +38,16 @@ def fetch(connection: Connection, principal: str = "") -> access_pb2.ListAccessR
     return connection.call(lambda client: client.access.list_access(request))
 
 
+def fetch_if_allowed(
+    connection: Connection, principal: str = ""
+) -> access_pb2.ListAccessResponse | None:
+    """Like `fetch`, but return None for a custom role that manages access without `audit`."""
+    try:
+        return fetch(connection, principal)
+    except Forbidden:
+        return None
+
+
 def describe_binding(binding: access_pb2.Binding) -> str:
     """Return `agent`, or `agent for quota team`."""
     if binding.quota or binding.pool:

@@ -11,7 +11,7 @@ from raftalloc.cli import output
 from raftalloc.cli.arguments import Priority
 from raftalloc.cli.commands.auth import roles, tokens
 from raftalloc.cli.commands.auth.calls import Principal, change, fetch, warn_about_unknown_scope
-from raftalloc.cli.commands.auth.leftovers import warn_about_certificates
+from raftalloc.cli.commands.auth.leftovers import warn_about_removed
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.config.invitation import is_invitation, read_invitation
@@ -50,7 +50,7 @@ def bind(
         typer.Option(
             "--role",
             metavar="ROLE",
-            help="admin, operator, quota-admin, agent, node, auditor, viewer or a custom role.",
+            help="admin, operator, quota-admin, agent, caller, node, auditor, viewer or a custom role.",
         ),
     ],
     quota: Quota = "",
@@ -86,12 +86,16 @@ def unbind(
     pool: Pool = "",
     keep_tokens: Annotated[
         bool,
-        typer.Option("--keep-tokens", help="Keep the tokens, which work again with a new binding."),
+        typer.Option(
+            "--keep-tokens",
+            help="Only suspend: keep pending requests, and tokens, which work again with a new binding.",
+        ),
     ] = False,
 ) -> None:
     """Remove a principal's bindings: all of them, or those that match the options.
 
-    Removing the last binding also revokes the principal's tokens.
+    Removing the last binding also revokes the principal's tokens and cancels its pending requests.
+    Its allocations and reservations stay, and are listed.
     """
     request = pb.UnbindRequest(
         principal=principal, role=role, quota=quota, pool=pool, keep_tokens=keep_tokens
@@ -100,9 +104,12 @@ def unbind(
     bindings = output.pluralize(response.changed_count, "binding")
     revoked = output.pluralize(response.revoked_token_count, "token")
     line = f"removed {bindings} of {principal}, and revoked {revoked}"
+    if response.cancelled_request_count:
+        line += (
+            f"; cancelled {output.pluralize(response.cancelled_request_count, 'pending request')}"
+        )
     connection.show(response, lambda: output.print_line(line, note=f"index {response.index}"))
-    if not keep_tokens:
-        warn_about_certificates(connection, [principal])
+    warn_about_removed(connection, [principal], is_suspension=keep_tokens)
 
 
 @app.command("list")
@@ -138,13 +145,15 @@ def _print_limits(limits: Iterable[pb.PrincipalLimits]) -> None:
 @app.command("whoami")
 @read_command
 def whoami(connection: Connection) -> None:
-    """Show your principal, roles and permissions."""
+    """Show your principal, token ID, roles and permissions."""
     response = connection.call(lambda client: client.access.who_am_i())
     connection.show(response, lambda: _print_identity(response))
 
 
 def _print_identity(response: pb.WhoAmIResponse) -> None:
     method = response.authenticated_by
+    if response.token_id:
+        method += f" {response.token_id}"
     output.print_line(response.principal, note="no TLS" if method == "none" else f"by {method}")
     if not response.grants:
         note = f"an administrator can run `raftalloc auth bind {response.principal} --role ROLE`"

@@ -1,28 +1,26 @@
 """`raftalloc auth token`: bearer tokens."""
 
-from dataclasses import asdict
-from itertools import count
-from typing import Annotated
+import re
+import sys
+from dataclasses import asdict, replace
+from typing import Annotated, Final
 
 import typer
 
 from raftalloc.api.v1 import access_pb2 as pb
-from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.cli.arguments import parse_duration
-from raftalloc.cli.commands.auth.calls import Principal, change, fetch
-from raftalloc.cli.commands.quota.budget_changes import warn_about_budgets
+from raftalloc.cli.commands.auth.calls import Principal, change, fetch, fetch_if_allowed
+from raftalloc.cli.commands.auth.leftovers import warn_about_holdings
+from raftalloc.cli.commands.auth.team_keys import set_up_team
 from raftalloc.cli.commands.quota.options import parse_budget_words
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.handles.access import issue_token
-from raftalloc.client.handles.budget_names import check_budget_names
-from raftalloc.client.model.budgets import format_budgets
-from raftalloc.client.model.model_lists import format_models
-from raftalloc.client.model.quota_diff import diff_quotas
-from raftalloc.client.model.quotas import definition_from_usage
-from raftalloc.client.stubs import quotas
-from raftalloc.core.model.cluster.access import ALLOCATE, RESERVE, describe_scope
-from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.errors import InvalidRequest, Rejected, Unauthenticated
+from raftalloc.values.numbers import is_id
+
+INPUT_BYTES_MAX: Final = 4_096
+_SECRET: Final = re.compile(rb"[!-~]{1,256}")
 
 app = typer.Typer(no_args_is_help=True, help="Issue, list and revoke bearer tokens.")
 
@@ -40,8 +38,8 @@ def create(
         list[str] | None,
         typer.Option(
             metavar="KIND=AMOUNT/PERIOD",
-            help="Make a team's key: set this budget on the quota PRINCIPAL, and bind the principal to it "
-            "as an agent. It must not be able to allocate elsewhere. Budgets of other kinds and periods stay. "
+            help="Make a team's key: set this budget on the quota PRINCIPAL, and bind the principal to it. "
+            "It must not be able to allocate or call elsewhere. Budgets of other kinds and periods stay. "
             "Repeatable.",
         ),
     ] = None,
@@ -53,6 +51,15 @@ def create(
             "This replaces the quota's list, and `any` clears it.",
         ),
     ] = None,
+    role: Annotated[
+        str,
+        typer.Option(
+            "--role",
+            metavar="ROLE",
+            help="With --budget or --models, the role of a new team. Default: caller, which only makes "
+            "calls and reads its balance. Use agent for leases too.",
+        ),
+    ] = "",
 ) -> None:
     """Issue a token that has a principal's bindings, and print it once.
 
@@ -63,7 +70,10 @@ def create(
     if budget:
         settings["budgets"] = parse_budget_words(budget, field="budget")
     if settings:
-        _set_up_team(connection, principal, settings)
+        set_up_team(connection, principal, settings, role)
+    elif role:
+        remedy = "add one of them, or use `raftalloc auth bind`"
+        raise InvalidRequest("role", "needs --budget or --models", remedy)
     token = connection.call(lambda client: issue_token(client, principal, ttl_ms, description))
     if connection.as_json:
         output.show_json(asdict(token))
@@ -71,81 +81,12 @@ def create(
         print(token.secret)
         text = f"token {token.id} of {principal} expires at {output.format_time(token.expires_ms)}"
         output.print_line(text, note="it cannot be shown again", error=True)
-    if not settings and (access := _read_access(connection, principal)) and not access.bindings:
+    if not settings and (access := fetch_if_allowed(connection, principal)) and not access.bindings:
         output.print_line(
             f"warning: {principal} has no binding, and a token never gets the default role",
             note=f"run `raftalloc auth bind {principal} --role ROLE`",
             error=True,
         )
-
-
-def _read_access(connection: Connection, principal: str) -> pb.ListAccessResponse | None:
-    """Return a principal's bindings, or None if the caller may not read them."""
-    try:
-        return fetch(connection, principal)
-    except Forbidden:  # A custom role may manage access without `audit`.
-        return None
-
-
-def _read_grants(connection: Connection, principal: str) -> list[pb.Grant]:
-    """Return the rights of a principal's tokens. Unlike `fetch`, this does not need `audit`."""
-    request = pb.WhoAmIRequest(principal=principal)
-    return list(connection.call(lambda client: client.access.who_am_i(request)).grants)
-
-
-def _set_up_team(connection: Connection, name: str, settings: dict[str, object]) -> None:
-    grants = _read_grants(connection, name)
-    _require_no_other_payer(connection, name, grants)
-    bindings = (each.binding for each in grants)
-    # Binding again would reset the priority ceiling.
-    is_bound = any((each.role, each.quota, each.pool) == ("agent", name, "") for each in bindings)
-    response, known = connection.call(
-        lambda client: quotas.edit_quota(client.quotas, name, settings)
-    )
-    quota = definition_from_usage(response.quota, name)
-    if not is_bound:
-        request = pb.BindRequest(binding=pb.Binding(principal=name, role="agent", quota=name))
-        connection.call(lambda client: client.access.bind(request))
-    output.print_line(f"quota {name}: {_describe_change(quota, known)}", error=True)
-    warn_about_budgets(connection, known, response.quota)
-    misspelt = connection.call(lambda client: check_budget_names(client, [quota]))
-    for warning in (*response.budget_warnings, *misspelt):
-        output.print_line(f"warning: {warning}", error=True)
-
-
-def _require_no_other_payer(connection: Connection, name: str, grants: list[pb.Grant]) -> None:
-    """Raise InvalidRequest if a principal can charge a quota other than its own, as its new key then could."""
-    for grant in grants:
-        binding = grant.binding
-        if {ALLOCATE, RESERVE} & {*grant.permissions} and binding.quota != name:
-            raise InvalidRequest(
-                "principal",
-                f"{name} has the role {binding.role} for {describe_scope(binding.quota, binding.pool)}, "
-                "where the key would have no budget or list of models; nothing was changed",
-                f"give the key a new name, such as {_suggest_name(connection, name)}",
-            )
-
-
-def _suggest_name(connection: Connection, name: str) -> str:
-    access = _read_access(connection, "")
-    former = set(access.former_principals if access else ())
-    names = (f"{name}-key{number if number > 1 else ''}" for number in count(1))
-    return next(each for each in names if each not in former and not _read_grants(connection, each))
-
-
-def _describe_change(quota: quotas_pb2.QuotaNode, known: quotas_pb2.QuotaUsage | None) -> str:
-    if known is None or known.implicit:
-        budgets = format_budgets(quota.allowance.budgets).items()
-        parts = ["created", *(f"budget {kind} {text}" for kind, text in budgets)]
-        if quota.allowance.models:
-            parts.append(f"models {format_models(quota.allowance.models)}")
-        return ", ".join(parts)
-    rows = diff_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[quota]), {quota.name: known})
-    changes = [
-        f"{setting} {'none' if old == '-' else old} -> {'none' if new == '-' else new}"
-        for _, setting, old, new in rows
-    ]
-    return ", ".join(changes) or "unchanged"
 
 
 @app.command("list")
@@ -172,10 +113,52 @@ def list_tokens(
 def revoke(
     connection: Connection,
     token_id: Annotated[
-        int, typer.Argument(metavar="ID", min=1, max=1 << 62, help="ID from `auth token list`.")
+        str,
+        typer.Argument(
+            metavar="ID",
+            help="ID from `auth token list`, or - to read the token itself from standard input.",
+        ),
     ],
 ) -> None:
-    """Revoke a token. Its open streams fail from their next message."""
-    request = pb.RevokeTokenRequest(token_id=token_id)
-    text = f"token {token_id} is revoked"
+    """Revoke a token. Its open streams fail from their next message.
+
+    The principal's allocations, reservations and pending requests stay, for its other tokens.
+    """
+    if token_id == "-":
+        identity = _identify(connection, _read_secret())
+        number, principal = identity.token_id, identity.principal
+    elif is_id(token_id) and int(token_id):
+        number = int(token_id)
+        access = fetch_if_allowed(connection)
+        owners = (each.principal for each in (access.tokens if access else ()) if each.id == number)
+        principal = next(owners, "")
+    else:  # It may be a secret, so it is not shown.
+        remedy = "use an ID from `raftalloc auth token list`, or - with the token on standard input"
+        raise InvalidRequest("token_id", "is not an ID", remedy)
+    request = pb.RevokeTokenRequest(token_id=number)
+    owner = f" of {principal}" if token_id == "-" else ""
+    text = f"token {number}{owner} is revoked"
     change(connection, lambda client: client.access.revoke_token(request), text)
+    if principal:
+        warn_about_holdings(connection, [principal])
+
+
+def _read_secret() -> str:
+    if sys.stdin.isatty():
+        content = typer.prompt("token", hide_input=True, err=True).encode(errors="replace")
+    else:
+        content = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
+    if len(content) > INPUT_BYTES_MAX or not _SECRET.fullmatch(content.strip()):
+        raise InvalidRequest("standard input", "is not one token", "send only the token")
+    return str(content.strip().decode())
+
+
+def _identify(connection: Connection, secret: str) -> pb.WhoAmIResponse:
+    """Ask the cluster whose token this is, with the token as the credential."""
+    try:
+        return replace(connection, token=secret).call(lambda client: client.access.who_am_i())
+    except Unauthenticated:
+        connection.call(lambda client: client.access.who_am_i())  # The certificate may be at fault.
+        message = "this token is unknown, expired or already revoked"
+        remedy = "check that it is complete, and that this is its cluster"
+        raise Rejected("UNKNOWN_TOKEN", message, remedy=remedy) from None

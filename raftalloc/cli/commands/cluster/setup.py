@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.commands.auth.leftovers import warn_about_certificates
+from raftalloc.cli.commands.auth.leftovers import warn_about_removed
 from raftalloc.cli.commands.quota.budget_changes import warning_about_budgets
 from raftalloc.cli.commands.quota.main import apply_quota_file, diff_quota_file
 from raftalloc.cli.connection import Connection, cluster_command, local_command
@@ -101,7 +101,7 @@ def apply(
     omitted = connection.call(plan.count_omitted)  # The changes may end the caller's own access.
     with warning_about_budgets(connection):
         write(connection, plan, confirm=not yes and sys.stdin.isatty())
-    warn_about_certificates(connection, plan.list_unbound_principals())
+    warn_about_removed(connection, plan.list_unbound_principals())
     return _summarize(connection, plan, file, "made", omitted)
 
 

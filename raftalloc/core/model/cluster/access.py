@@ -1,5 +1,6 @@
 """Permissions, built-in roles, and the commands and events of access control."""
 
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Final
 
@@ -10,6 +11,7 @@ ANY_ROLE: Final = "any-role"
 VIEW: Final = "view"
 ALLOCATE: Final = "allocate"
 RESERVE: Final = "reserve"
+CALL: Final = "call"
 NON_PREEMPTIBLE: Final = "non-preemptible"
 TERMINATE: Final = "terminate"
 REGISTER_NODES: Final = "register-nodes"
@@ -28,10 +30,19 @@ FLEET_PERMISSIONS: Final = (REGISTER_NODES, MANAGE_NODES, MANAGE_POOLS)
 _OVERRIDES: Final = (NON_PREEMPTIBLE, TERMINATE)
 CLUSTER_PERMISSIONS: Final = (MANAGE_QUEUE, MANAGE_CLUSTER, BACKUP, AUDIT, MANAGE_ACCESS)
 """Permissions that only a cluster-wide binding grants."""
-PERMISSIONS: Final = (*_AGENT, *_OVERRIDES, *FLEET_PERMISSIONS, MANAGE_QUOTAS, *CLUSTER_PERMISSIONS)
+PERMISSIONS: Final = (
+    *_AGENT,
+    CALL,
+    *_OVERRIDES,
+    *FLEET_PERMISSIONS,
+    MANAGE_QUOTAS,
+    *CLUSTER_PERMISSIONS,
+)
 
 ADMIN: Final = "admin"
 OPERATOR: Final = "operator"
+CALLER: Final = "caller"
+"""The only built-in role that a custom one can replace, because older releases allowed the name."""
 LEGACY: Final = "legacy"
 """The rights that every certificate had before roles existed."""
 NO_ROLE: Final = "none"
@@ -40,6 +51,7 @@ BUILT_IN_ROLES: Final[dict[str, tuple[str, ...]]] = {
     OPERATOR: (*_AGENT, *_OVERRIDES, *FLEET_PERMISSIONS, MANAGE_QUEUE),
     "quota-admin": (VIEW, MANAGE_QUOTAS),
     "agent": _AGENT,
+    CALLER: (CALL,),
     "node": (REGISTER_NODES,),
     "auditor": (VIEW, AUDIT),
     "viewer": (VIEW,),
@@ -61,6 +73,11 @@ PROTECTION_PERIOD_DAYS: Final = 42
 """Together, such a caller's reservations cover at most `COVERED_DAYS_MAX` of any period this long."""
 
 
+def implies(permissions: Container[str], permission: str) -> bool:
+    """Return whether a role with `permissions` has `permission`. `ALLOCATE` implies `CALL`."""
+    return permission in permissions or (permission == CALL and ALLOCATE in permissions)
+
+
 def describe_scope(quota: str, pool: str) -> str:
     """Name a binding's scope in a message: `quota team in pool gpu`, or `the cluster`."""
     parts = (quota and f"quota {quota}", pool and f"pool {pool}")
@@ -80,7 +97,7 @@ class Bind:
 
 @dataclass(frozen=True, slots=True)
 class Unbind:
-    """Remove a principal's bindings, and with its last one, its tokens.
+    """Remove a principal's bindings, and with its last one, its tokens and pending requests.
 
     An empty role, quota or pool matches any value, unless `exact` is set.
     """

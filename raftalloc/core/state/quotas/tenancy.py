@@ -16,7 +16,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.cluster.access import ALLOCATE, RESERVE
+from raftalloc.core.model.cluster.access import ALLOCATE, CALL, RESERVE
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA, Rejection
 from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.core.state.reservations.bookings import BookingColumns
@@ -41,7 +41,7 @@ def tenants_of(state: State, principal: str) -> list[str]:
     tenants = []
     for binding in state.access.bindings.get(principal, ()):
         permissions = state.access.permissions(binding.role)
-        if ALLOCATE in permissions or RESERVE in permissions:
+        if ALLOCATE in permissions or RESERVE in permissions or CALL in permissions:
             if binding.quota:
                 tenants.append(binding.quota)
             elif not binding.pool:  # With neither quota nor pool, it covers the whole cluster.

@@ -82,6 +82,10 @@ async def respond(
 ) -> web.Response:
     """Answer an authenticated call. Raises `RaftallocError`."""
     _check_nothing_is_ignored(request, operation, content)
+    if not account.can_allocate:
+        raise Forbidden(
+            f"principal {account.principal} can only make calls; leases need the role agent"
+        )
     if not account.can_view:  # It could get a grant, but neither renew nor release it.
         raise Forbidden(f"principal {account.principal} also needs the permission view")
     try:

@@ -12,6 +12,7 @@ from raftalloc.core.model.rejections.codes import (
 )
 from raftalloc.core.model.rejections.spec import (
     RejectionSpec,
+    Variant,
 )
 
 SPECS: Final = (
@@ -42,6 +43,13 @@ SPECS: Final = (
         meaning="The role is bound to a principal, or is the default role.",
         message="role {subject} is still bound or is the default role",
         remedy="remove its bindings, or choose another default role",
+        variants=(
+            Variant(
+                "role.name",
+                "the built-in role {subject} is in use, so a custom role cannot replace it",
+                "choose another name",
+            ),
+        ),
     ),
     RejectionSpec(
         code=LAST_ADMIN,

@@ -1,0 +1,1 @@
+"""Show a key only the models that it may call."""
