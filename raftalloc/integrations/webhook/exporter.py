@@ -19,12 +19,17 @@ from raftalloc.integrations.webhook.selection import EVENT_TYPES, Selector
 from raftalloc.integrations.webhook.state import State, StateFile, default_path
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from raftalloc.api.v1 import access_pb2
     from raftalloc.client.client import Client
     from raftalloc.runtime.ports import Clock
 
+type Tokens = Sequence[access_pb2.Token]
+
+TOKEN_CHECK_S: Final = 600.0
+"""The time between listings of the tokens, which cost the leader much more than a step."""
 POST_TIMEOUT_S: Final = 30.0
 POST_GAP_S: Final = 1.0
 """Slack accepts one message a second."""
@@ -45,6 +50,7 @@ class WebhookExporter:
         self._clock = clock
         self._file: StateFile | None = None
         self._next_post_at = 0.0
+        self._next_listing_at = 0.0
 
     async def close(self) -> None:
         if self._file is not None:
@@ -57,48 +63,57 @@ class WebhookExporter:
         saved = self._file.load(cluster_id)
         if saved is not None:
             await self._deliver(self._file, saved)
-        # The read is linearizable, so its index is the head of the log.
-        access = await self._client.access.list_access()
+        head, tokens = await self._read_head()
         alerts: list[Alert] = []
         if saved is None:
-            state = await self._start(cluster_id, access)
+            state = await self._start(cluster_id)
         else:
-            state, alerts = await self._advance(deepcopy(saved), access)
+            state, alerts = await self._advance(deepcopy(saved), head, tokens)
         state.outbox += compose(cluster_id, alerts)
         if state != saved:
             self._file.save(state)
+        if tokens is not None and state.cursor.index >= head:
+            self._next_listing_at = loop_time() + TOKEN_CHECK_S
         await self._deliver(self._file, state)
         gaps = tuple(alert.text for alert in alerts if alert.type == "events_lost")
-        return Progress(state.cursor.index, state.cursor.index >= access.index, gaps)
+        return Progress(state.cursor.index, state.cursor.index >= head, gaps)
 
-    async def _start(self, cluster_id: str, access: access_pb2.ListAccessResponse) -> State:
+    async def _read_head(self) -> tuple[int, Tokens | None]:
+        """Return the log's last index by a linearizable read, and the tokens if their check is due."""
+        if loop_time() < self._next_listing_at:
+            return (await self._client.access.who_am_i()).index, None
+        access = await self._client.access.list_access()
+        return access.index, access.tokens
+
+    async def _start(self, cluster_id: str) -> State:
         """Return a state at the present, which reports nothing that has already happened."""
+        access = await self._client.access.list_access()
         state = State(cluster_id, await self._log.cursor_at(access.index))
         Selector(self._client, state).select_tokens(access.tokens, self._clock.wall_ms())
         return state
 
     async def _advance(
-        self, state: State, access: access_pb2.ListAccessResponse
+        self, state: State, head: int, tokens: Tokens | None
     ) -> tuple[State, list[Alert]]:
         """Return the state after the new events, and their alerts."""
         try:
-            await self._log.verify(state.cursor, access.index)
+            await self._log.verify(state.cursor, head)
         except LogDiverged:
             cause = "the cluster was recreated or rolled back"
             gap = events_lost(state.cursor.at_ms, self._clock.wall_ms(), cause)
-            return await self._start(state.cluster_id, access), [gap]
+            return await self._start(state.cluster_id), [gap]
         selector = Selector(self._client, state)
         alerts: list[Alert] = []
-        while state.cursor.index < access.index and len(alerts) < STEP_ALERTS_MAX:
-            page = await self._log.read_after(state.cursor, access.index)
+        while state.cursor.index < head and len(alerts) < STEP_ALERTS_MAX:
+            page = await self._log.read_after(state.cursor, head)
             if page.resumed_at is not None:
                 cause = "of a restore" if page.is_restored else "retention removed their events"
                 alerts.append(events_lost(state.cursor.at_ms, page.resumed_at.at_ms, cause))
                 state.ongoing.clear()  # Their ends may be among the lost events.
             alerts += filter(None, [await selector.select(event) for event in page.events])
             state.cursor = page.cursor
-        if state.cursor.index >= access.index:
-            alerts += selector.select_tokens(access.tokens, self._clock.wall_ms())
+        if tokens is not None and state.cursor.index >= head:
+            alerts += selector.select_tokens(tokens, self._clock.wall_ms())
         selector.forget_ended_periods()
         return state, alerts
 
