@@ -7,7 +7,7 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from scripts.reference import DOCS, fields
+from scripts.reference import DOCS, fields, http
 from scripts.reference.markdown import join_blocks
 from scripts.reference.runbook import ALERTS, runbook_entries
 
@@ -41,6 +41,13 @@ SECTIONS_BY_PAGE: Final[dict[str, list[Section]]] = {
     ],
     "guides/runbook.md": [(ALERTS, runbook_entries)],
     "internals/scheduling-cycle.md": [(PLANS, partial(fields.plan_kinds, PLANS))],
+    "reference/http.md": [
+        (http.OPENAPI, http.calls),
+        *(
+            (f"{name} in {http.OPENAPI}", partial(http.fields, name))
+            for name in ("Request", "Waiting", "Grant")
+        ),
+    ],
     "reference/jobs.md": [
         _lists("raftalloc/client/handles/environment.py", "Variables"),
         _lists("raftalloc/cli/job/labels.py", "Labels"),

@@ -11,6 +11,7 @@ paths:
     post:
       operationId: acquire
       summary: Request resources.
+      description: The status is 201 if they are granted, 202 if the request waits, and 409 if it is refused.
       parameters:
         - name: Idempotency-Key
           in: header
@@ -42,6 +43,9 @@ paths:
     get:
       operationId: list
       summary: List the allocations and pending requests of the caller's principal, without renewing them.
+      description: >-
+        Each of the `allocations` has its `id`, `state`, `agent`, `quota`, `workflow` and `resources`. The
+        state stays `granted` after a notice.
       responses:
         "200":
           description: All of them, in the order of their IDs.
@@ -61,7 +65,7 @@ paths:
         <<: *errors
     delete:
       operationId: release
-      summary: Cancel or release, whichever applies. It is safe to repeat this.
+      summary: Cancel or release, whichever applies. It returns 204, also when repeated.
       responses:
         "204": {description: "The allocation has ended, now or earlier."}
         "404": {$ref: "#/components/responses/Unknown"}
@@ -70,7 +74,7 @@ paths:
     parameters: *id
     post:
       operationId: renew
-      summary: Keep the lease, or the place in the queue.
+      summary: Keep the lease (200), or the place in the queue (202).
       description: A waiter's call returns at its grant, or after a third of its lease or 10 seconds.
       responses:
         "409": {$ref: "#/components/responses/Refused"}
@@ -87,7 +91,7 @@ paths:
   /-/openapi.json:
     get:
       operationId: describe
-      summary: Return this description.
+      summary: Return the OpenAPI description. It needs no token.
       security: []
       responses:
         "200":
@@ -128,19 +132,30 @@ components:
       examples: [{resources: {db_connections: 2}, wait: 10m, lease: 30s}]
       properties:
         resources:
-          description: Amounts by kind, such as 4 or "8Gi".
+          description: 'Amounts by kind, such as `{"cpu": 4, "memory": "8Gi"}`.'
           type: object
           minProperties: 1
           additionalProperties: {type: [string, number]}
         wait:
           description: The longest time in the queue, or true or "forever". The default is 0.
           type: [string, number, boolean, "null"]
-        lease: {$ref: "#/components/schemas/Duration", description: The default is 30 seconds.}
-        duration: {$ref: "#/components/schemas/Duration", description: The longest time to hold.}
-        agent: {type: [string, "null"], description: The default is PRINCIPAL-http.}
-        quota: {type: [string, "null"], description: "By default, the cluster chooses it."}
-        workflow: {type: [string, "null"]}
-        priority: {type: [string, integer, "null"], examples: [low, medium, high, critical]}
+        lease:
+          $ref: "#/components/schemas/Duration"
+          description: >-
+            How long the grant or the place in the queue outlasts its last renewal. It cannot be 0, and
+            the default is 30 seconds.
+        duration:
+          $ref: "#/components/schemas/Duration"
+          description: The longest time to hold the resources. The default is the quota's.
+        agent: {type: [string, "null"], description: The holder's name. The default is `PRINCIPAL-http`.}
+        quota: {type: [string, "null"], description: "The quota to charge. By default, the cluster chooses it."}
+        workflow: {type: [string, "null"], description: The workflow to attribute the usage to.}
+        priority:
+          description: >-
+            `low`, `medium`, `high` or `critical`. The default is `medium`, or `low` if the role allows
+            no more.
+          type: [string, integer, "null"]
+          examples: [low, medium, high, critical]
         constraints:
           description: Selectors such as "zone=eu", or required values by attribute.
           type: [string, array, object, "null"]
@@ -149,12 +164,14 @@ components:
             type: [string, number, boolean, array]
             items: {type: [string, number, boolean]}
         host:
-          description: The machine from which node resources must come. It does not affect providers.
+          description: The `hostname` of the machine from which node resources must come. It does not affect providers.
           type: [string, "null"]
-        non_preemptible: {type: [boolean, "null"], description: It needs the permission non-preemptible.}
-        pool: {type: [string, "null"], description: A token that is bound to a pool must name it.}
-        gpu_models: {type: [array, "null"], items: {type: string}}
-        reservation: {type: [string, integer, "null"], description: An ID or a name.}
+        non_preemptible:
+          description: Exempts the grant from preemption. It needs the permission `non-preemptible`.
+          type: [boolean, "null"]
+        pool: {type: [string, "null"], description: The pool to use. A token that is bound to a pool must name it.}
+        gpu_models: {type: [array, "null"], items: {type: string}, description: The acceptable GPU models.}
+        reservation: {type: [string, integer, "null"], description: The ID or name of a reservation to draw from.}
     Waiting:
       type: object
       additionalProperties: false
@@ -162,14 +179,19 @@ components:
       properties:
         <<: &common
           id: {$ref: "#/components/schemas/Id", description: It stays the same at the grant.}
-          agent: {type: string}
-          quota: {type: string}
-          resources: {type: object, additionalProperties: {type: number}}
-        renew_in: &renew_in {type: number, minimum: 0, description: The time until the next renewal is due.}
-        state: {type: string, enum: [waiting]}
+          agent: {type: string, description: The holder.}
+          quota: {type: string, description: The charged quota.}
+          resources: {type: object, additionalProperties: {type: number}, description: The amounts by kind.}
+        renew_in: &renew_in
+          description: >-
+            The time until the next renewal is due. It is 0 for a waiter, and otherwise at most a third
+            of the lease and 10 seconds.
+          type: number
+          minimum: 0
+        state: {type: string, enum: [waiting], description: "`waiting`."}
         position: {type: integer, description: The place in the queue. 1 is next.}
         reason: {type: string, description: The code of the cause of the wait. Renewals omit it.}
-        message: {type: string, description: "The cause, with the holders. Renewals omit it."}
+        message: {type: string, description: "The cause, with the holders. Renewals omit it. Under load, it can be ten `GET` replies old."}
     Grant:
       type: object
       additionalProperties: false
@@ -178,11 +200,12 @@ components:
          renew_in, expires_in, ends_in]
       properties:
         <<: *common
-        state: {type: string, enum: [granted, ending]}
+        state: {type: string, enum: [granted, ending], description: "`granted`, or `ending` after a notice."}
         renew_in: *renew_in
         fencing_token: {type: integer, format: int64, description: It increases with every grant.}
-        node: {type: [string, "null"]}
+        node: {type: [string, "null"], description: "The node, while the caller may see it."}
         cards:
+          description: The `index`, `uuid` and `model` of each GPU, while the caller may see the node.
           type: array
           items:
             type: object
@@ -193,17 +216,17 @@ components:
           type: object
           additionalProperties: {type: string}
         environment:
-          description: The variables that `raftalloc run` would give the job.
+          description: The variables that `raftalloc run` would give the job. Export them.
           type: object
           additionalProperties: {type: string}
         expires_in:
-          description: The rest of the lease. Count it from when you sent the call.
+          description: The rest of the lease. Count it from when you sent the call, and renew once more after a wait.
           type: [number, "null"]
         ends_in:
           description: The time until an end that renewals cannot prevent.
           type: [number, "null"]
         reason:
-          description: Why the state is `ending`.
+          description: Why the state is `ending`, such as `PREEMPTED`, `TERMINATED`, `DRAINED` or `DURATION_ENDED`.
           type: string
           enum: [PREEMPTED, TERMINATED, DRAINED, MIGRATED, DURATION_ENDED]
         message: {type: string, description: "The reason, with any explanation by an operator."}
