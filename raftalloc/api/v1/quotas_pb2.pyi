@@ -2075,7 +2075,9 @@ class GetBalanceRequest(_message.Message):
     workflow_id: _builtins.str
     """The workflow whose budgets to include."""
     models_only: _builtins.bool
-    """Whether to leave out the budgets."""
+    """Whether to return only the quotas that have a list of models, without budgets. The quota that
+    pays need not exist then.
+    """
     def __init__(
         self,
         *,

@@ -12,7 +12,7 @@ from raftalloc.core.model.quotas.quota_spec import NO_WORKFLOW, qualify_workflow
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttling.throttle import Caller
 from raftalloc.core.query import views
-from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.core.quota.agent_types import is_known_type, match_agent_type
 from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.throttle.allowed_models import find_lists
 from raftalloc.server import validation
@@ -36,7 +36,8 @@ def find_payer(state: State, request: pb.GetBalanceRequest, call: Call) -> str:
     caller = Caller("", agent_id, named or infer_agent_type(agent_id), MEDIUM)
     name = match_agent_type(state, caller, named, call.scope.confined_to).agent_type
     target = Target("agent_type", name, None)
-    if not any(each.covers(state, target) for each in call.authority.grants):
+    is_known = request.models_only or is_known_type(state, name)
+    if not (is_known and any(each.covers(state, target) for each in call.authority.grants)):
         raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
     return name
 
@@ -53,8 +54,7 @@ def list_quotas(
     workflow = validation.optional_name("workflow_id", request.workflow_id) or NO_WORKFLOW
     tenant = tenant_of(state, principal, payer)
     tree = state.quotas
-    # Above its tenant, a workflow's account has the tenant's name too.
-    account = qualify_workflow(workflow, tenant) if tenant and tree.row(tenant) < 0 else workflow
+    account = workflow
     found = []
     for row in tree.chain(tree.charged_row(payer)):
         record = views.quota(state, tree.names[row])
@@ -70,7 +70,7 @@ def list_quotas(
         usage.ClearField("parent")
         usage.allowance.ClearField("workflow_budgets")
         found.append(usage)
-        if record.name == tenant:
+        if record.name == tenant:  # Above it, a workflow's account has the tenant's name too.
             account = qualify_workflow(workflow, tenant)
     return found
 

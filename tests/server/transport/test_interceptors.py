@@ -222,6 +222,7 @@ def test_read_and_local_routes_are_pinned():
         "Pools/GetPool",
         "Pools/ListPools",
         "Quotas/PreviewQuota",
+        "Quotas/GetBalance",
         "Quotas/GetQuotaUsage",
         "Quotas/ListQuotas",
         "Throttle/ExplainThrottle",
