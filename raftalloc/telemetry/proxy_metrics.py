@@ -50,12 +50,14 @@ class ProxySample:
     Attributes:
         responses: Ended calls by upstream, HTTP status and the proxy's own error code.
         calls: Open calls by upstream and whether they have been admitted.
+        lost_records: Lines that are missing from the call log.
     """
 
     responses: Mapping[tuple[str, int, str], int]
     calls: Mapping[tuple[str, bool], int]
     buffered_bytes: int
     latency: ProxyLatency
+    lost_records: int = 0
 
 
 class ProxyMetrics(Collector):
@@ -92,4 +94,9 @@ class ProxyMetrics(Collector):
         yield from sample.latency.collect()
         yield GaugeMetricFamily(
             f"{_PREFIX}_buffered_bytes", "Request bodies in memory.", sample.buffered_bytes
+        )
+        yield CounterMetricFamily(
+            f"{_PREFIX}_call_log_lost_lines",
+            "Calls that are missing from the call log, as when its disk is full.",
+            sample.lost_records,
         )

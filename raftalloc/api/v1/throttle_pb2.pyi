@@ -1883,6 +1883,7 @@ class CallPricing(_message.Message):
     REST_PROVIDER_FIELD_NUMBER: _builtins.int
     OWN_DIMENSIONS_FIELD_NUMBER: _builtins.int
     PRICES_FIELD_NUMBER: _builtins.int
+    HAS_PRICES_FIELD_NUMBER: _builtins.int
     list_provider: _builtins.str
     """If the model's token prices are all imported, their provider in genai-prices. Calls should then
     carry their own cost.
@@ -1907,6 +1908,8 @@ class CallPricing(_message.Message):
     """In place of `list_provider`, if the model also has prices of its own for `own_dimensions`. A call
     should report those tokens in the plain fields of a `Bill`, and carry the cost of the rest.
     """
+    has_prices: _builtins.bool
+    """Whether the model has any price, even one of 0. This tells a free call from an unpriced one."""
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetBalance]:
         """The budgets that bind the holder, for use during an outage."""
@@ -1924,7 +1927,7 @@ class CallPricing(_message.Message):
     @_builtins.property
     def prices(self) -> Global___Bill:
         """The cost of one unit of each field of a bill, in 10^-12 of the currency. A client can thus tell
-        which bills to report at once.
+        which bills to report at once, and what each call cost.
         """
 
     def __init__(
@@ -1943,10 +1946,11 @@ class CallPricing(_message.Message):
         rest_provider: _builtins.str = ...,
         own_dimensions: _abc.Iterable[_builtins.str] | None = ...,
         prices: Global___Bill | None = ...,
+        has_prices: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prices", b"prices"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "own_dimensions", b"own_dimensions", "prices", b"prices", "quota", b"quota", "requests_priced", b"requests_priced", "rest_provider", b"rest_provider", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "cluster", b"cluster", "cost_budgeted", b"cost_budgeted", "has_prices", b"has_prices", "list_model", b"list_model", "list_provider", b"list_provider", "model_lists", b"model_lists", "own_dimensions", b"own_dimensions", "prices", b"prices", "quota", b"quota", "requests_priced", b"requests_priced", "rest_provider", b"rest_provider", "takes_commitments", b"takes_commitments", "tokens_priced", b"tokens_priced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

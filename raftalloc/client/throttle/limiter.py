@@ -409,6 +409,13 @@ def quota_key(limiter: RateLimiter | SyncRateLimiter, model: str) -> str:
     return caller.agent_type or caller.agent_id or str(caller.allocation_id)
 
 
+def describe_caller(limiter: RateLimiter | SyncRateLimiter, model: str) -> tuple[str, str, str]:
+    """Return a limiter's quota, agent and workflow. One that only the cluster knows is empty."""
+    driver = limiter._driver_for(model)
+    caller, pricing = driver.state.caller, driver.pricing()
+    return pricing.quota if pricing else caller.agent_type, caller.agent_id, caller.workflow_id
+
+
 def known_lists(limiter: RateLimiter | SyncRateLimiter, model: str) -> KnownLists:
     """Return the lists of allowed models, which every token request brings up to date."""
     return limiter._driver_for(model).known_lists

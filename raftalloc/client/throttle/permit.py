@@ -18,6 +18,7 @@ from raftalloc.client.throttle.bill import excess as bill_excess
 from raftalloc.client.throttle.cost import Cost, check_cost, excess, maximum
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.feedback import LIMIT, PAUSE_S_MAX, SUCCESS, CallOutcome, ErrorScope
+from raftalloc.client.throttle.receipt import Receipt, build_receipt
 from raftalloc.client.throttle.reports import Report
 from raftalloc.client.throttle.usage import TokenUsage
 from raftalloc.client.throttle.waiters import Source
@@ -37,6 +38,7 @@ class Permit:
     __slots__ = (
         "_admitted_at",
         "_bill",
+        "_billed",
         "_committed",
         "_driver",
         "_estimate",
@@ -45,6 +47,8 @@ class Permit:
         "_slack",
         "_source",
     )
+    _billed: tuple[Bill, bool, bool]
+    """The arguments of `build_receipt`, which are kept only after `report_first`."""
 
     def __init__(
         self,
@@ -142,6 +146,7 @@ class Permit:
             if self._bill is not None:
                 state.amend(excess(actual, self._estimate), self._bill, bill, is_estimated)
                 if self._reports_first:
+                    self._billed = bill, is_estimated, False
                     self._report = self._driver.report(bill + self._committed, self._bill)
                 self._estimate = maximum(actual, self._estimate)
                 self._bill = bill if is_estimated else None
@@ -249,6 +254,7 @@ class Permit:
                 source, estimate, actual, clock(), outcome, delay, reason, scope, billed
             )
             if self._reports_first:
+                self._billed = bill, is_estimated, is_unmetered
                 self._report = driver.report(bill + self._committed, billed[0] - self._slack)
         if is_due or self._report:
             driver.wake()
@@ -300,6 +306,12 @@ def biller_of(permit: Permit) -> str:
 def report_first(permit: Permit) -> None:
     """Have `settle` and `amend` report at once, unless the call may share a later report."""
     permit._reports_first = True
+    permit._billed = 0, False, False
+
+
+def receipt_of(permit: Permit) -> Receipt:
+    """Return what a permit has been billed since `report_first`."""
+    return build_receipt(permit._driver.state, *permit._billed)
 
 
 def take_report(permit: Permit) -> Report | None:

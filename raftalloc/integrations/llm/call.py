@@ -10,7 +10,13 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc import CallOutcome, TokenUsage
-from raftalloc.client.throttle.permit import biller_of, commit_rest, report_first, take_report
+from raftalloc.client.throttle.permit import (
+    biller_of,
+    commit_rest,
+    receipt_of,
+    report_first,
+    take_report,
+)
 from raftalloc.client.throttle.pricing.billable import NANOS_PER_DOLLAR, Counts, Details, Endpoint
 from raftalloc.client.throttle.pricing.calls import price_call
 from raftalloc.client.throttle.usage import BilledElsewhere, UsageRange
@@ -32,6 +38,7 @@ if TYPE_CHECKING:
     from raftalloc import Permit
     from raftalloc.api.v1.throttle_pb2 import CallPricing
     from raftalloc.client.throttle.other_model import OtherModel
+    from raftalloc.client.throttle.receipt import Receipt
     from raftalloc.client.throttle.reports import Report
     from raftalloc.integrations.llm.forecast import Caller, Forecast, Unknowns
     from raftalloc.integrations.llm.hosted_tools import HostedTools
@@ -51,6 +58,8 @@ CAUTIOUS_FEE_NANOS: Final = NANOS_PER_DOLLAR // 4
 """Held for hosted tools with a fee. It pays for a large image, or for 25 searches."""
 REPORT_LAG_SECONDS: Final = 2.5
 """The mean age of the progress that the cluster knows."""
+# OpenAI's, Anthropic's, Bedrock's and Azure's.
+_REQUEST_ID_HEADERS: Final = ("x-request-id", "request-id", "x-amzn-requestid", "apim-request-id")
 _clock: Final = SystemClock()
 # These stand in until the headers arrive, and are never fed.
 _NO_BODY: Final = ResponseReader()
@@ -181,12 +190,17 @@ class Exchange(ABC):
 
     Attributes:
         feedback: The result that was reported to the limiter, if any.
+        status: The response's HTTP status, or 0 before it.
+        is_left_to_proxy: Whether a proxy bills the call instead.
+        observer: Called when the call has been settled, and again if that is amended.
     """
 
     def __init__(self, permit: Permit | None = None) -> None:
         self.feedback: Feedback | None = None
+        self.is_left_to_proxy = False
+        self.observer: Callable[[Exchange], None] | None = None
         self._permit = permit
-        self._status = 0
+        self.status = 0
         self._headers: Mapping[str, str] = {}
         self._reader = _NO_BODY
         self._has_ended = False
@@ -201,13 +215,24 @@ class Exchange(ABC):
         """This exchange's value for `BILLED_BY`, or "" if it has none."""
         return biller_of(self._permit) if self._permit else ""
 
-    def leave_to_proxy(self, headers: Mapping[str, str]) -> bool:
+    @property
+    def request_id(self) -> str:
+        """The provider's ID of the call, or "" if it gave none."""
+        return next(filter(None, map(self._headers.get, _REQUEST_ID_HEADERS)), "")
+
+    def receipt(self) -> Receipt | None:
+        """Return what the settled call was billed, or None if it had no permit."""
+        return receipt_of(self._permit) if self._permit else None
+
+    def leave_to_proxy(self, status: int, headers: Mapping[str, str]) -> bool:
         """Settle at zero and return True, if a proxy bills the response to the same cluster and limit."""
         billers = headers.get(BILLED_BY, "").replace(",", " ").split()
         if not (self._permit and billers and self.biller in billers):
             return False
-        self._has_ended = True
+        self._has_ended = self.is_left_to_proxy = True
+        self.status, self._headers = status, headers
         self._waive(self._permit)
+        self._notify()
         if stream_framing(headers.get("content-type", "")):  # A stream never waits at its start.
             self.take_reports()
         return True
@@ -238,7 +263,7 @@ class Exchange(ABC):
 
     def on_headers(self, status: int, headers: Mapping[str, str]) -> None:
         """Start the response. `headers` must ignore case."""
-        self._status = status
+        self.status = status
         self._headers = headers
         if status < 300:
             self._reader = ResponseReader(
@@ -259,8 +284,13 @@ class Exchange(ABC):
         if not self._has_ended:
             self._has_ended = True
             self._report(error)
+            self._notify()
             if not isinstance(error, Exception | None):  # A cancellation must not be held up.
                 self.take_reports()
+
+    def _notify(self) -> None:
+        if self.observer:
+            self.observer(self)
 
     @abstractmethod
     def _report(self, error: BaseException | None) -> None: ...
@@ -310,6 +340,9 @@ class Call(Exchange):
             self._answered_at = now
             self._answer_events = self._reader.answer_events
 
+    def receipt(self) -> Receipt | None:
+        return self._fallback.receipt() if self._fallback else super().receipt()
+
     def _silence(self, now: float) -> float:
         """Return the total of the long pauses in a stream's answer."""
         pause = now - self._answered_at
@@ -319,10 +352,11 @@ class Call(Exchange):
         """Report progress. Settle if the application has stopped reading, but not for a slow provider."""
         if any(self.plan.estimate):
             self._permit.report_progress(self._progress())
-        if may_abandon and self._status and not self._is_waiting:
+        if may_abandon and self.status and not self._is_waiting:
             self._idle_sweeps += 1
             if self._idle_sweeps > IDLE_SWEEPS_MAX:
                 self._report(None)
+                self._notify()
 
     def _progress(self) -> TokenUsage:
         """Estimate the usage as of a crash, which comes some time after the last report."""
@@ -370,9 +404,9 @@ class Call(Exchange):
                 self.amend(reader)
                 return
             self._ended_at = _clock.monotonic()
-            if self._status >= 300 or reader.complete or reader.error:
+            if self.status >= 300 or reader.complete or reader.error:
                 self.feedback = classify(
-                    self._status,
+                    self.status,
                     reader.error,
                     self._headers,
                     self.plan.model,
@@ -383,7 +417,7 @@ class Call(Exchange):
             else:
                 self.feedback = Feedback(CallOutcome.UNKNOWN)
             self._permit.settle(
-                **self._cost(reader, None if self._status else error),
+                **self._cost(reader, None if self.status else error),
                 outcome=self.feedback.outcome,
                 retry_after=self.feedback.retry_after,
                 reason=self.feedback.reason,
@@ -397,7 +431,7 @@ class Call(Exchange):
         estimate = plan.estimate
         counting = plan.counting
         is_free = isinstance(error, self._errors.not_sent)
-        is_free |= reader.is_refusal or (self._status >= 300 and not reader.reported)
+        is_free |= reader.is_refusal or (self.status >= 300 and not reader.reported)
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):
             usage = TokenUsage(unmetered=not is_free and self._is_unmetered())
@@ -478,11 +512,11 @@ class CountedRequest(Exchange):
             return
         if isinstance(error, self._errors.failures):
             feedback = Feedback(CallOutcome.FAILURE, type(error).__name__)
-        elif self._status:
-            feedback = classify(self._status, {}, self._headers)
+        elif self.status:
+            feedback = classify(self.status, {}, self._headers)
         else:
             feedback = Feedback(CallOutcome.UNKNOWN)
-        is_free = self._status >= 500 or isinstance(error, self._errors.not_sent)
+        is_free = self.status >= 500 or isinstance(error, self._errors.not_sent)
         self._permit.settle(
             outcome=feedback.outcome,
             retry_after=feedback.retry_after,
@@ -509,7 +543,7 @@ class Retrieval(Exchange):
 
     def _report(self, error: BaseException | None) -> None:  # noqa: ARG002
         reader = self._reader
-        if self._status >= 300:
+        if self.status >= 300:
             return
         if reader.has_final_usage:
             self._call.on_retrieved(reader)

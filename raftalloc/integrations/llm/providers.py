@@ -40,6 +40,7 @@ class Provider:
         output_weights: Pairs of a pattern for a part of a model's name, and the times that each of its
             output tokens counts in the end. The first match applies, and the default is 1.
         limits_per_model: Whether a 429 covers only the requested model, even if it names none.
+        key_header: The header in which its own API takes a key.
         rejected_key: Matches the start of the type, a reason or the message of a 400 or 403 that is
             about the API key. A 401 always is.
     """
@@ -51,6 +52,7 @@ class Provider:
     counts_cache_reads: str = "^"
     output_weights: tuple[tuple[str, int], ...] = ()
     limits_per_model: bool = True
+    key_header: str = "authorization"
     rejected_key: str = ""
     error_format: ErrorFormat = ErrorFormat.OPENAI
 
@@ -65,6 +67,7 @@ AZURE: Final = Provider(
     host=r".+\.(openai|cognitiveservices|services\.ai)\.azure\.com",
     path=r"^/openai/(?!v1/)",  # Groq and others also serve /openai/v1.
     output_limit=OutputLimit.ADDED,
+    key_header="api-key",
 )
 
 # Counting and 429: https://platform.claude.com/docs/en/api/rate-limits
@@ -75,6 +78,7 @@ ANTHROPIC: Final = Provider(
     path=r"/publishers/anthropic/",  # Vertex AI
     output_limit=OutputLimit.IGNORED,
     counts_cache_reads=r"claude-3-(5-)?haiku",
+    key_header="x-api-key",
 )
 
 # Counting and 429: https://ai.google.dev/gemini-api/docs/rate-limits
@@ -90,6 +94,7 @@ GEMINI: Final = Provider(
     ),
     output_limit=OutputLimit.IGNORED,
     counts_output=False,
+    key_header="x-goog-api-key",
     rejected_key=(
         r"API_KEY_|CONSUMER_SUSPENDED|API key (expired|not valid)|Please pass a valid API key"
         r"|Your API key was reported as leaked"

@@ -25,6 +25,7 @@ from raftalloc.integrations.llm.body import (
     MeteredBody,
 )
 from raftalloc.integrations.llm.call import CountedRead, Exchange, NetworkErrors, Plan
+from raftalloc.integrations.llm.call_logger import LoggedAttempt
 from raftalloc.integrations.llm.endpoints import manages_llm_data, model_name, needs_no_permit
 from raftalloc.integrations.llm.estimate import UPLOAD_BYTES, estimate_tokens
 from raftalloc.integrations.llm.meter import Estimator, Meter, process_history
@@ -91,7 +92,8 @@ def rate_limited(
     """Wrap an LLM SDK's HTTP client so that model calls obey rate limits and budgets, and record their bill.
 
     A request of any method counts against the request rate, except one that lists models, counts
-    tokens, cancels work, or reads or deletes an LLM provider's jobs and stored data.
+    tokens, cancels work, or reads or deletes an LLM provider's jobs and stored data. Each counted attempt,
+    served or refused, is logged at INFO as a line of JSON, to the logger `raftalloc.calls`.
 
     Example:
         openai.AsyncOpenAI(http_client=rate_limited(openai.DefaultAsyncHttpxClient(), limiter))
@@ -306,8 +308,11 @@ class _MeteredTransport:
         ):
             yield offer
 
-    def _refuse(self, request: httpx2.Request, error: RaftallocError) -> httpx2.Response:
+    def _refuse(
+        self, request: httpx2.Request, error: RaftallocError, logged: LoggedAttempt
+    ) -> httpx2.Response:
         refusal = describe_error(error)
+        logged.on_refused(refusal)
         if refusal.code == "CIRCUIT_OPEN":  # Fail fast, so that the program can use another model.
             refusal = refusal._replace(is_temporary=False)
         provider = find_provider(request.url.host, request.url.path)
@@ -386,10 +391,12 @@ class _Transport(_MeteredTransport):
     def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
         caller = None
+        logged = LoggedAttempt()
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, SyncRateLimiter)
                 caller = caller_key(limiter, plan.model)
+                logged.on_waiting(limiter, plan.model)
                 principal = principal_key(limiter, plan.model)
                 exchange = self._take_over(request, caller)
                 if exchange is None:
@@ -399,17 +406,19 @@ class _Transport(_MeteredTransport):
                     )
             elif limiter_for_read := self._limiter_for_read(request, SyncRateLimiter):
                 caller = caller_key(limiter_for_read, "")
+                logged.on_waiting(limiter_for_read, "")
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     permit = admit_read_blocking(limiter_for_read, request.url.path, _wait(request))
                     exchange = self._count(request, permit)
         except RaftallocError as error:
-            return self._refuse(request, error)
+            return self._refuse(request, error, logged)
         if exchange is None:
             return self.client.send(request, **_SEND_ONLY)
+        logged.on_admitted(exchange)
         with self._sending(request, caller, exchange) as offer:
             response = self.client.send(request, **_SEND_ONLY)
-        if offer.is_taken or exchange.leave_to_proxy(response.headers):
+        if offer.is_taken or exchange.leave_to_proxy(response.status_code, response.headers):
             block_for_reports(exchange.take_reports())
             return response
         exchange.on_headers(response.status_code, response.headers)
@@ -463,10 +472,12 @@ class _AsyncTransport(_MeteredTransport):
     async def _attempt(self, request: httpx2.Request) -> httpx2.Response:
         exchange: Exchange | None = self.meter.follow(request.url.path)
         caller = None
+        logged = LoggedAttempt()
         try:
             if plan := self._plan(request):
                 limiter = self._limiter(plan.model, RateLimiter)
                 caller = caller_key(limiter, plan.model)
+                logged.on_waiting(limiter, plan.model)
                 principal = principal_key(limiter, plan.model)
                 exchange = self._take_over(request, caller)
                 if exchange is None:
@@ -476,6 +487,7 @@ class _AsyncTransport(_MeteredTransport):
                     )
             elif limiter_for_read := self._limiter_for_read(request, RateLimiter):
                 caller = caller_key(limiter_for_read, "")
+                logged.on_waiting(limiter_for_read, "")
                 exchange = self._take_over(request, caller)
                 if exchange is None:
                     permit = await admit_read(limiter_for_read, request.url.path, _wait(request))
@@ -483,12 +495,13 @@ class _AsyncTransport(_MeteredTransport):
                         bind_to_loop(permit)
                     exchange = self._count(request, permit)
         except RaftallocError as error:
-            return self._refuse(request, error)
+            return self._refuse(request, error, logged)
         if exchange is None:
             return await self.client.send(request, **_SEND_ONLY)
+        logged.on_admitted(exchange)
         with self._sending(request, caller, exchange) as offer:
             response = await self.client.send(request, **_SEND_ONLY)
-        if offer.is_taken or exchange.leave_to_proxy(response.headers):
+        if offer.is_taken or exchange.leave_to_proxy(response.status_code, response.headers):
             await await_reports(exchange.take_reports())
             return response
         exchange.on_headers(response.status_code, response.headers)

@@ -49,6 +49,9 @@ class Account:
 
     def __init__(self, client: Client, timeout: float, outage: OutagePolicy | None = None) -> None:
         self.principal = ""
+        self.token_id = 0
+        self.only_quota = ""
+        """The quota to which the token is bound, if there is exactly one."""
         self.can_view = self.can_allocate = False
         self._model_lists = ModelLists(client)
         self.calls: set[OpenCall] = set()
@@ -198,7 +201,9 @@ class Account:
                 f"administrator can run `raftalloc auth bind {identity.principal} --role caller "
                 "--scope QUOTA`"
             )
-        self.principal = identity.principal
+        self.principal, self.token_id = identity.principal, identity.token_id
+        quotas = list(filter(None, ceilings))
+        self.only_quota = quotas[0] if len(quotas) == 1 else ""
         self.can_view = any(VIEW in grant.permissions for grant in identity.grants)
         self.can_allocate = any(ALLOCATE in grant.permissions for grant in identity.grants)
         self._ceilings = ceilings

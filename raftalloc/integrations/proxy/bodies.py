@@ -15,6 +15,7 @@ from raftalloc.integrations.llm.estimate import (
 )
 from raftalloc.integrations.llm.payload import COUNT_MAX, JsonObject, parse_object
 from raftalloc.integrations.llm.stream_usage import ask_for_usage
+from raftalloc.integrations.proxy.end_users import find_user
 from raftalloc.integrations.proxy.upstreams import Purpose, Route
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ VALUES_MAX: Final = 1_000_000
 """Bounds the time and memory to parse a body, which its size alone does not."""
 FORM_FIELDS_MAX: Final = 1_000
 
-_FORM_FIELDS: Final = ("model", "response_format")
+_FORM_FIELDS: Final = ("model", "response_format", "user")
 _FIELD_BYTES_MAX: Final = 1_024
 _FIELD_NAME: Final = re.compile(rb'; ?name="?(\w+)', re.IGNORECASE)
 _COUNTS: Final = (*OUTPUT_LIMITS, *CHOICE_COUNTS)
@@ -40,11 +41,13 @@ class Body(NamedTuple):
     Attributes:
         plan: The expected cost, if the response is to be read for usage.
         with_usage: A version that asks for usage, if the caller's stream would have none.
+        user: The end user that it names, if any.
     """
 
     content: bytes
     plan: Plan | None = None
     with_usage: bytes = b""
+    user: str = ""
 
 
 def inspect(
@@ -58,7 +61,8 @@ def inspect(
         form = _parse_form(content, content_type)
         if deployed := endpoints.model_in_path(route.path):
             form["model"] = deployed
-        return Body(content, meter.plan(method, route.path, form, route.upstream.host))
+        plan = meter.plan(method, route.path, form, route.upstream.host)
+        return Body(content, plan, user=find_user(form))
     if len(content) > VALUES_MAX and sum(map(content.count, b",[{")) > VALUES_MAX:
         problem = f"has over {VALUES_MAX:,} commas and opening brackets"
         raise InvalidRequest("body", problem, "split the request")
@@ -68,7 +72,8 @@ def inspect(
             return _inspect_model_call(route, content, meter)
         except RecursionError:
             raise InvalidRequest("body", "is nested too deeply", "flatten it") from None
-    return Body(content, meter.plan(method, route.path, body, route.upstream.host))
+    plan = meter.plan(method, route.path, body, route.upstream.host)
+    return Body(content, plan, user=find_user(body))
 
 
 def _parse_form(content: bytes, content_type: str) -> JsonObject:
@@ -99,7 +104,8 @@ def _inspect_model_call(route: Route, content: bytes, meter: Meter) -> Body:
     # Azure runs the deployment in the path, whichever model the body names.
     if deployed := endpoints.model_in_path(path):
         body["model"] = deployed
-    return Body(content, meter.plan_body(path, body, route.upstream.host), with_usage)
+    plan = meter.plan_body(path, body, route.upstream.host)
+    return Body(content, plan, with_usage, find_user(body))
 
 
 def _check_field(name: str, value: Any) -> Any:

@@ -1,9 +1,10 @@
 """Track the open calls, and bound the queue and the memory that they take."""
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.integrations.llm.records import CallRecord
 from raftalloc.integrations.proxy.errors import ProxyError, overloaded
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ class OpenCall:
         answered_at: The time when the upstream's response started, or 0.
         status: The status of the response to the caller.
         code: The proxy's own error code, if it made that response.
+        record: Its line in the call log.
     """
 
     scope: asyncio.Timeout
@@ -42,6 +44,7 @@ class OpenCall:
     answered_at: float = 0
     status: int = CALLER_GONE
     code: str = ""
+    record: CallRecord = field(default_factory=CallRecord)
 
     def interrupt(self, reason: RaftallocError) -> None:
         if self.interruption is None:

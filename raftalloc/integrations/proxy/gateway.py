@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
@@ -22,7 +22,14 @@ from raftalloc.integrations.proxy.calls import Capacity, OpenCall
 from raftalloc.integrations.proxy.compression import GzipDecoder, choose_decoder
 from raftalloc.integrations.proxy.errors import ProxyError, to_response
 from raftalloc.integrations.proxy.filters import mask
-from raftalloc.integrations.proxy.headers import Headers, find_credential, to_upstream
+from raftalloc.integrations.proxy.headers import (
+    AGENT,
+    QUOTA,
+    WORKFLOW,
+    Headers,
+    find_credential,
+    to_upstream,
+)
 from raftalloc.integrations.proxy.leases import errors as lease_errors
 from raftalloc.integrations.proxy.leases import routes
 from raftalloc.integrations.proxy.leases.details import Details
@@ -39,6 +46,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.llm.call import Exchange, Plan
     from raftalloc.integrations.llm.refusals import ErrorResponse
     from raftalloc.integrations.proxy.accounts import Account, Accounts
+    from raftalloc.integrations.proxy.end_users import WorkflowSource
 
 OWN_NAME: Final = "-"
 """Stands for the proxy itself, in paths and metrics. No upstream's name can start with a hyphen."""
@@ -46,6 +54,7 @@ BALANCE_PATH: Final = "/-/balance"
 BODY_BYTES_MAX: Final = 32 << 20
 BODY_SECONDS: Final = 60.0
 BUFFERED_BYTES_MAX: Final = 256 << 20
+ANSWER_BYTES_MAX: Final = 128 << 20
 CALLS_MAX: Final = 8_192
 WAITING_MAX: Final = 2_048
 SDK_TIMEOUT_SHARE: Final = 0.8
@@ -61,10 +70,18 @@ _BOTOCORE_TIMEOUT_SECONDS: Final = 60.0
 class Gateway:
     """Admits and forwards calls, each of which waits up to `wait` seconds for a permit."""
 
-    def __init__(self, upstreams: Sequence[Upstream], accounts: Accounts, wait: float) -> None:
+    def __init__(
+        self,
+        upstreams: Sequence[Upstream],
+        accounts: Accounts,
+        wait: float,
+        workflow_source: WorkflowSource | None = None,
+    ) -> None:
         self.calls = Capacity(CALLS_MAX, "open calls")
         self.waiting = Capacity(WAITING_MAX, "waiting calls")
         self.buffered = Capacity(BUFFERED_BYTES_MAX, "bytes of request bodies")
+        self.answers = Capacity(ANSWER_BYTES_MAX, "bytes of answers")
+        self._workflow_source = workflow_source
         self._lease_details = Details()
         by_name = {each.name: each for each in upstreams}
         self._find_route = functools.lru_cache(256)(functools.partial(find_route, by_name))
@@ -93,10 +110,13 @@ class Gateway:
         """Serve one call. Raises `RaftallocError`, also after the response has started."""
         if request.raw_path == BALANCE_PATH and request.method in ("GET", "HEAD"):
             async with self._own_call(request, call) as account:
-                balance = await account.balance(request.headers)
+                token = find_credential(request.headers).token
+                balance = await account.balance(self._with_workflow(request, token))
             return web.json_response(balance, headers={"cache-control": "no-store"})
         if _is_lease_call(request.raw_path):
             return await self._serve_lease(request, call)
+        if (name := request.raw_path.partition("?")[0][1:].partition("/")[0]) in self._hosts:
+            call.record.provider = name
         # A client falls back to HTTP only on this status, so it precedes the check of the path.
         if request.headers.get("upgrade", "").lower() == "websocket":
             message = "WebSockets cannot be metered; use HTTP streaming"
@@ -105,22 +125,33 @@ class Gateway:
         call.upstream = route.upstream.name
         credential = find_credential(request.headers, route.upstream.key_header)
         account = self._accounts.find(credential.token)
+        payer = self._with_workflow(request, credential.token)
+        current = _Request(request, call, route, account, credential.token, payer)
         account.calls.add(call)
         try:
             await account.verify()
             _check_request(request, credential.token)
-            headers = to_upstream(request.headers, route, credential)
+            current.headers = to_upstream(request.headers, route, credential)
             self.calls.take(account.principal)
             try:
-                checked = _Request(request, call, route, account, headers, credential.token)
-                if (filtered := await self._filter_models(checked)) is not None:
+                if (filtered := await self._filter_models(current)) is not None:
                     return filtered
-                with contextlib.closing(await self._start(checked)) as relay:
+                with contextlib.closing(await self._start(current)) as relay:
+                    if current.expects_cost:
+                        await relay.hold_answer(self.answers, account.principal)
                     return await relay.respond(request, call)
             finally:
                 self.calls.release(account.principal)
         finally:
             account.calls.remove(call)
+            _record_caller(current)
+
+    def _with_workflow(
+        self, request: web.BaseRequest, token: str, user: str = ""
+    ) -> Mapping[str, str]:
+        """Return the headers that say who pays for a call."""
+        source = self._workflow_source
+        return source.apply(request.headers, token, user) if source else request.headers
 
     async def _filter_models(self, request: _Request) -> web.StreamResponse | None:
         """Answer a request for the list of models, if the caller may call only some."""
@@ -177,6 +208,11 @@ class Gateway:
             meter = self._meters[route.upstream.name]
             content_type = request.http.headers.get("content-type", "")
             body = bodies.inspect(route, request.http.method, content, meter, content_type)
+            if body.user and self._workflow_source:
+                request.payer = self._with_workflow(request.http, request.token, body.user)
+            request.expects_cost = route.purpose is not Purpose.FREE and not (
+                body.plan and _is_stream(route, body.plan)
+            )
             if not (body.plan and body.with_usage):
                 return await self._attempt(request, body.plan, content)
             model = f"{principal} {route.upstream.name} {body.plan.model}"
@@ -240,8 +276,9 @@ class Gateway:
         exchange = await self._admit(request, plan)
         if interruption := request.call.interruption:  # It came together with the permit.
             exchange.end(interruption)
+            request.call.record.add(exchange)
             raise interruption
-        relay = Relay(request.route, exchange, usage)
+        relay = Relay(request.route, exchange, usage, request.call.record)
         request.call.is_admitted = True
         request.call.outlives_caller = _is_billed_in_full(request.route, plan)
         now = asyncio.get_running_loop().time
@@ -260,13 +297,18 @@ class Gateway:
             return CountedRequest(None, NETWORK_ERRORS)
         name = request.route.upstream.name
         account = request.account
-        headers = request.http.headers
+        headers = request.payer
+        record = request.call.record
 
         def limiter_for(model: str) -> RateLimiter:
             return account.limiter(request.route.upstream.limit_for(model), headers)
 
-        limiter = limiter_for(plan.model if plan else "")
+        record.model = plan.model if plan else ""
+        limiter = limiter_for(record.model)
+        record.provider = limiter.name
         timeout = self._longest_wait(headers)
+        now = asyncio.get_running_loop().time
+        started_at = now()
         self.waiting.take(account.principal)
         try:
             if plan:
@@ -280,6 +322,7 @@ class Gateway:
             raise unpriced_api(name) from None
         finally:
             self.waiting.release(account.principal)
+            record.waited += now() - started_at
 
     def _longest_wait(self, headers: Mapping[str, str]) -> float:
         if text := next(filter(None, map(headers.get, _TIMEOUT_HEADERS)), None):
@@ -293,14 +336,35 @@ class Gateway:
 
 @dataclass(slots=True, repr=False)
 class _Request:
-    """An authenticated request, with the headers for its upstream."""
+    """A request for an upstream.
+
+    Attributes:
+        payer: The caller's headers, with the workflow that pays.
+        headers: The headers for the upstream.
+        expects_cost: Whether it is billed, and asks for no stream.
+    """
 
     http: web.BaseRequest
     call: OpenCall
     route: Route
     account: Account
-    headers: Headers
     token: str
+    payer: Mapping[str, str]
+    headers: Headers = field(default_factory=list)
+    expects_cost: bool = False
+
+
+def _record_caller(request: _Request) -> None:
+    """Name the caller in the call's record, unless its token was never valid."""
+    account, record = request.account, request.call.record
+    if account.principal:
+        agent, workflow, quota = [
+            request.payer.get(each, "").replace(request.token, "*")
+            for each in (AGENT, WORKFLOW, QUOTA)
+        ]
+        record.principal, record.token_id = account.principal, account.token_id
+        record.agent, record.workflow = agent or account.principal, workflow
+        record.quota = record.quota or quota or account.only_quota
 
 
 def _is_billed_in_full(route: Route, plan: Plan | None) -> bool:
@@ -310,7 +374,11 @@ def _is_billed_in_full(route: Route, plan: Plan | None) -> bool:
     """
     if plan is None or not route.upstream.key:
         return False
-    return not (plan.is_stream or route.path.endswith(_STREAM_PATHS))
+    return not _is_stream(route, plan)
+
+
+def _is_stream(route: Route, plan: Plan) -> bool:
+    return plan.is_stream or route.path.endswith(_STREAM_PATHS)
 
 
 def _check_request(request: web.BaseRequest, token: str) -> None:

@@ -4,6 +4,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.errors import InvalidRequest, Unauthenticated
+from raftalloc.integrations.llm.key_headers import ACCESS_TOKEN_PREFIXES, BEARER, choose_key_headers
 from raftalloc.integrations.proxy.filters import SECRET_LENGTH_MIN
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream
 
@@ -16,6 +17,7 @@ AGENT: Final = "x-raftalloc-agent"
 WORKFLOW: Final = "x-raftalloc-workflow"
 PRIORITY: Final = "x-raftalloc-priority"
 QUOTA: Final = "x-raftalloc-quota"
+COST: Final = "x-raftalloc-cost"
 
 _OWN: Final = (AGENT, WORKFLOW, PRIORITY, QUOTA)
 _KEY_HEADERS: Final = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
@@ -41,7 +43,7 @@ _NOT_SENT: Final = {
 }  # fmt: skip
 _NOT_RETURNED: Final = {
     *_HOP_BY_HOP, *_KEY_HEADERS, "alt-svc", "content-encoding", "content-length", "set-cookie",
-    "strict-transport-security",
+    "strict-transport-security", COST,
 }  # fmt: skip
 
 
@@ -81,13 +83,30 @@ def to_upstream(headers: Mapping[str, str], route: Route, credential: Credential
             raise InvalidRequest(name, "is not a known header", f"use {', '.join(_OWN)}")
         if not upstream.is_llm or name.startswith(_SENT_TO_LLM):
             sent.append((name, _encodable(value)))
-    if upstream.key:
-        name, scheme, _ = credential
-        if upstream.key_header not in ("", name):
-            name = upstream.key_header
-            scheme = "Bearer " if name == "authorization" else ""
-        sent.append((name, scheme + upstream.key))
-    return sent
+    return sent + _key_headers(route, credential) if upstream.key else sent
+
+
+def _key_headers(route: Route, credential: Credential) -> Headers:
+    upstream = route.upstream
+    used, scheme, _ = credential
+    names: tuple[str, ...] = (upstream.key_header or used,)
+    if upstream.is_llm and not upstream.key_header:
+        is_access_token = upstream.key.startswith(ACCESS_TOKEN_PREFIXES)
+        names = choose_key_headers(upstream.host, route.path, used, is_access_token=is_access_token)
+        if not scheme and used == BEARER:
+            scheme = "Bearer "
+    schemes = {BEARER: "Bearer ", used: scheme}
+    return [(name, schemes.get(name, "") + upstream.key) for name in names]
+
+
+def carries_keys(name: str) -> bool:
+    """Check whether a lowercase header is a usual one for credentials."""
+    return name in (*_KEY_HEADERS, "cookie", "proxy-authorization")
+
+
+def is_misspelled(name: str) -> bool:
+    """Check for a lowercase header that looks like one of the proxy's own, but is not."""
+    return name.startswith("x-raftalloc-") and name not in _OWN
 
 
 def to_caller(headers: Mapping[str, str], upstream: Upstream, origin: str) -> Headers:

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Final
 from yarl import URL
 
 from raftalloc.errors import InvalidRequest
+from raftalloc.integrations.proxy.end_users import WorkflowSource
+from raftalloc.integrations.proxy.headers import carries_keys, is_misspelled
 from raftalloc.integrations.proxy.upstreams import Upstream
 from raftalloc.security.names import is_loopback
 
@@ -23,6 +25,7 @@ _EXAMPLES: Final = {
     "api_key_header": "anthropic=x-api-key",
     "allow": "openai=/v1/moderations",
     "model_limit": "openai=gpt-4o-mini*=openai-mini",
+    "workflow_from": "user or header:X-User-Id",
 }
 
 
@@ -69,6 +72,22 @@ def parse_upstreams(
         found[name] = replace(found[name], model_limits=model_limits)
     _check_keys_are_protected(found, allow_plaintext_key)
     return list(found.values())
+
+
+def parse_workflow_source(text: str | None, upstreams: Sequence[Upstream]) -> WorkflowSource | None:
+    """Parse `user` or `header:NAME`. Raises `InvalidRequest`."""
+    if text is None:
+        return None
+    if text == "user":
+        return WorkflowSource()
+    kind, _, header = text.lower().partition(":")
+    if kind != "header" or not _NAME.fullmatch(header):
+        raise _invalid("workflow_from", "is neither user nor header:NAME")
+    if carries_keys(header) or any(header == each.key_header for each in upstreams):
+        raise _invalid("workflow_from", "names a header that carries keys, which would be stored")
+    if is_misspelled(header):
+        raise _invalid("workflow_from", "names a header with the reserved prefix X-Raftalloc-")
+    return WorkflowSource(header)
 
 
 def _check_keys_are_protected(upstreams: dict[str, Upstream], exempt: Sequence[str]) -> None:

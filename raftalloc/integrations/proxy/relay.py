@@ -1,6 +1,7 @@
 """Send an admitted call to its upstream, and pass the response on as it arrives."""
 
 import asyncio
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 import aiohttp
@@ -14,22 +15,25 @@ from raftalloc.integrations.llm.call import BILLED_BY, Exchange, NetworkErrors
 from raftalloc.integrations.llm.framing import stream_framing
 from raftalloc.integrations.llm.outcomes import rejects_key
 from raftalloc.integrations.llm.providers import find_provider
+from raftalloc.integrations.llm.records import CallRecord, format_cost
 from raftalloc.integrations.llm.refusals import NO_RETRY
 from raftalloc.integrations.llm.stream_usage import UsageFilter, as_error_event, needs_resend
 from raftalloc.integrations.proxy.errors import ProxyError
-from raftalloc.integrations.proxy.filters import SecretFilter
-from raftalloc.integrations.proxy.headers import Headers, to_caller
+from raftalloc.integrations.proxy.filters import SECRET_LENGTH_MIN, SecretFilter
+from raftalloc.integrations.proxy.headers import COST, Headers, to_caller
+from raftalloc.integrations.proxy.upstreams import Purpose, Route
 
 if TYPE_CHECKING:
     from aiohttp.abc import AbstractStreamWriter
 
-    from raftalloc.integrations.proxy.calls import OpenCall
-    from raftalloc.integrations.proxy.upstreams import Route
+    from raftalloc.integrations.proxy.calls import Capacity, OpenCall
 
 CONNECT_SECONDS: Final = 10.0
 SILENCE_SECONDS: Final = 900.0
 """Longer than the SDKs' default timeout."""
 STALL_SECONDS: Final = 60.0
+KEEP_ALIVE_SECONDS: Final = 20.0
+"""How long the white space with which a provider keeps a slow call's connection alive is held back."""
 NETWORK_ERRORS: Final = NetworkErrors(
     not_sent=(aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, RaftallocError),
     failures=(aiohttp.ClientError, HttpProcessingError),
@@ -76,7 +80,9 @@ class Relay:
         stream: The caller's response, once it has started. A resent request continues it.
     """
 
-    def __init__(self, route: Route, exchange: Exchange, usage: UsageFilter | None) -> None:
+    def __init__(
+        self, route: Route, exchange: Exchange, usage: UsageFilter | None, record: CallRecord
+    ) -> None:
         self.stream: web.StreamResponse | None = None
         self._route = route
         self._exchange = exchange
@@ -86,6 +92,11 @@ class Relay:
         self._has_response = self._has_ended = False
         self._failure: ProxyError | None = None
         self._ahead = b""
+        self._held: deque[bytes] = deque()  # These follow `_ahead`.
+        self._held_bytes = 0
+        self._memory: tuple[Capacity, str] | None = None
+        self._record = record
+        self._is_recorded = False
 
     @property
     def is_accepted(self) -> bool:
@@ -128,10 +139,41 @@ class Relay:
             content += await self._read()
         return bytes(content) if len(content) <= size_max else None
 
+    async def hold_answer(self, memory: Capacity, principal: str) -> None:
+        """Read a document to its end, so that its headers can have its cost. Raises `ProxyError`.
+
+        One that does not fit in `memory`, or that stays blank for long, is passed on without it.
+        """
+        if self._has_ended or self.stream is not None or not self._is_document():
+            return
+        now = asyncio.get_running_loop().time
+        deadline = now() + KEEP_ALIVE_SECONDS
+        is_blank = True
+        self._memory = memory, principal
+        while not (self._has_ended or (is_blank and now() >= deadline)):
+            self._held.append(chunk := await self._read())
+            is_blank = is_blank and not chunk.strip()
+            try:
+                memory.take(principal, len(chunk))
+            except ProxyError:
+                return
+            self._held_bytes += len(chunk)
+        if self._held_bytes <= READ_AHEAD_BYTES:
+            self._ahead += b"".join(self._held)
+            self._held.clear()
+
+    def _is_document(self) -> bool:
+        """Check for a model's JSON or text, or another API's JSON of known length."""
+        headers = self._response.headers
+        content_type = self._response.content_type
+        if self._route.upstream.is_llm:
+            return content_type in ("application/json", "text/plain")
+        return content_type == "application/json" and "content-length" in headers
+
     async def respond(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Pass on the response. Raises `ProxyError`, or `ConnectionError` if the caller has gone."""
         status = self._response.status
-        if self.stream is None and self._has_ended:
+        if self.stream is None and self._has_ended and not self._held:
             headers = self._headers(request)
             complete = web.Response(status=status, headers=headers, body=self._ahead or None)
             if (feedback := self._exchange.feedback) and feedback.is_permanent:
@@ -144,7 +186,7 @@ class Relay:
             call.outlives_caller = False
         try:
             stream = await self._open_stream(request, call)
-            while self._ahead or not self._has_ended:
+            while self._ahead or self._held or not self._has_ended:
                 await self._pass_on(stream)
         except ConnectionError, TimeoutError:
             while call.outlives_caller and not self._has_ended:  # The usage is at the end.
@@ -160,6 +202,11 @@ class Relay:
             headers.append(("content-length", received["content-length"]))
         if biller := self._exchange.biller:
             headers.append((BILLED_BY, biller))
+        is_cost_known = self._has_ended or self._route.purpose is Purpose.FREE
+        if is_cost_known and not stream_framing(received.get("content-type", "")):
+            self._settle()
+            if (picos := self._record.picos) is not None:
+                headers.append((COST, format_cost(picos)))
         return headers
 
     async def _open_stream(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
@@ -171,16 +218,29 @@ class Relay:
         return self.stream
 
     async def _pass_on(self, stream: web.StreamResponse) -> None:
-        chunk = self._ahead or await self._read()
+        chunk = self._ahead or (self._held.popleft() if self._held else await self._read())
         self._ahead = b""
         async with asyncio.timeout(STALL_SECONDS):
             await stream.write(chunk)
 
     def close(self) -> None:
         """Settle the call, and cancel it upstream if it is still running."""
-        self._exchange.end()
+        self._settle()
+        if self._memory:
+            memory, principal = self._memory
+            memory.release(principal, self._held_bytes)
+            self._memory = None
         if self._has_response:
             self._response.close()
+
+    def _settle(self) -> None:
+        if not self._is_recorded:
+            self._is_recorded = True
+            self._exchange.end()
+            self._record.add(self._exchange)
+            key = self._route.upstream.key
+            if len(key) >= SECRET_LENGTH_MIN and key in self._record.request_id:
+                self._record.request_id = ""
 
     def _check_response(self) -> None:
         response = self._response

@@ -14,6 +14,7 @@ from aiohttp import web
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.integrations.proxy.calls import CALLER_GONE, OpenCall, caller_gone
 from raftalloc.integrations.proxy.errors import ProxyError
+from raftalloc.integrations.proxy.gateway import OWN_NAME
 from raftalloc.integrations.proxy.monitoring import CallMonitor
 from raftalloc.runtime.listener import PARSER_LOG
 from raftalloc.security.names import is_loopback
@@ -22,6 +23,7 @@ from raftalloc.telemetry.proxy_metrics import ProxySample
 if TYPE_CHECKING:
     import ssl
 
+    from raftalloc.integrations.proxy.call_log import CallLog
     from raftalloc.integrations.proxy.gateway import Gateway
     from raftalloc.security.https import HttpsCertificate
 
@@ -38,7 +40,9 @@ _log = logging.getLogger(__name__)
 class ProxyServer(web.Server):
     """Serves a gateway on up to `connections_max` connections. Beyond that, the longest idle closes."""
 
-    def __init__(self, gateway: Gateway, connections_max: int) -> None:
+    def __init__(
+        self, gateway: Gateway, connections_max: int, call_log: CallLog | None = None
+    ) -> None:
         super().__init__(
             self._handle,
             access_log=None,
@@ -47,6 +51,7 @@ class ProxyServer(web.Server):
             keepalive_timeout=IDLE_SECONDS,
         )
         self._gateway = gateway
+        self._call_log = call_log
         self._connections_max = connections_max
         self._listener: asyncio.Server | None = None
         self._idle: dict[web.RequestHandler, None] = {}
@@ -92,7 +97,10 @@ class ProxyServer(web.Server):
     def sample(self) -> ProxySample:
         calls = Counter((each.upstream, each.is_admitted) for each in self._calls.values())
         monitor = self._monitor
-        return ProxySample(monitor.responses, calls, self._gateway.buffered.used, monitor.latency)
+        lost = self._call_log.lost if self._call_log else 0
+        return ProxySample(
+            monitor.responses, calls, self._gateway.buffered.used, monitor.latency, lost
+        )
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
@@ -145,6 +153,9 @@ class ProxyServer(web.Server):
             ):  # A clean end would pass for a whole response.
                 request.transport.abort()
         finally:
+            if self._call_log and not request.raw_path.startswith(f"/{OWN_NAME}/"):
+                call.record.status, call.record.code = call.status, call.code
+                self._call_log.append(call.record.to_json())
             del self._calls[request.protocol]
             if request.transport is not None:
                 self._idle[request.protocol] = None

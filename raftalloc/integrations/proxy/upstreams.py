@@ -39,7 +39,7 @@ class Upstream:
     Attributes:
         name: The first segment of callers' paths, and the name of the rate limit.
         key: The provider's API key, if it needs one.
-        key_header: The lowercase header for the key. By default, that of the caller's token.
+        key_header: The lowercase header for the key. By default, the one that its API needs.
         allowed: Shell patterns for further paths of an LLM API.
         model_limits: Shell patterns for models, each with the rate limit to use instead of `name`.
     """

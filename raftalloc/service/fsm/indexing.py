@@ -59,10 +59,17 @@ SUBJECT_FIELD_BY_TYPE: Final[dict[type[Any], str]] = {
     for kind in get_args(Event)
 }
 """Name of each event type's subject id field, or "" if it has none."""
+OWNER_FIELD_BY_TYPE: Final[dict[str, dict[type[Any], str]]] = {
+    names[0]: {
+        kind: next((name for name in names if hasattr(kind, name)), "") for kind in get_args(Event)
+    }
+    for names in (("agent_id", "agent"), ("workflow_id", "workflow"))
+}
+"""Likewise for each name in a filter. The events of calls and budgets use the shorter spellings."""
 
 
 class EventAttributes(NamedTuple):
-    """The filterable attributes of an event. Absent ids are 0 or empty."""
+    """The common attributes of an event. Absent ids are 0 or empty."""
 
     type: str
     subject: int
@@ -72,7 +79,7 @@ class EventAttributes(NamedTuple):
 
 
 def event_attributes(event: Event) -> EventAttributes:
-    """Extract the attributes that event filters match on."""
+    """Extract the attributes that the API shows beside an event's details."""
     name = SUBJECT_FIELD_BY_TYPE[type(event)]
     return EventAttributes(
         type(event).__name__,

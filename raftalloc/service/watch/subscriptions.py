@@ -20,7 +20,7 @@ from raftalloc.core import work
 from raftalloc.core.encoding.blocks import LazySequence
 from raftalloc.core.encoding.results import EventColumns, select_events
 from raftalloc.errors import InvalidRequest, Overloaded
-from raftalloc.service.fsm.indexing import SUBJECT_FIELD_BY_TYPE
+from raftalloc.service.fsm.indexing import OWNER_FIELD_BY_TYPE, SUBJECT_FIELD_BY_TYPE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -39,6 +39,8 @@ FILTERS_MAX: Final = 4_096
 """Maximum number of active filters per stream."""
 
 _STRING_FIELDS: Final = ("agent_id", "workflow_id")
+_AGENT_FIELDS: Final = OWNER_FIELD_BY_TYPE["agent_id"]
+_WORKFLOW_FIELDS: Final = OWNER_FIELD_BY_TYPE["workflow_id"]
 _INDEXED_FIELDS: Final = ("subject", *_STRING_FIELDS, "type")
 _ALL: Final = ""
 
@@ -83,7 +85,8 @@ def _filter_rows(event_filter: EventFilter, columns: RecordColumns) -> Column:
     mask = np.full(columns.count, not event_filter.types or kind.__name__ in event_filter.types)
     for name in _STRING_FIELDS:
         if value := getattr(event_filter, name):
-            mask &= hasattr(kind, name) and columns.map_strings(name, value.__eq__) > 0
+            owner = OWNER_FIELD_BY_TYPE[name][kind]
+            mask &= bool(owner) and columns.map_strings(owner, value.__eq__) > 0
     if event_filter.subject:
         name = SUBJECT_FIELD_BY_TYPE[kind]
         mask &= bool(name) and columns.column(name) == event_filter.subject
@@ -95,10 +98,13 @@ def matches_filter(event: Event, event_filter: EventFilter) -> bool:
     kind = type(event)
     return (
         (not event_filter.types or kind.__name__ in event_filter.types)
-        and (not event_filter.agent_id or getattr(event, "agent_id", "") == event_filter.agent_id)
+        and (
+            not event_filter.agent_id
+            or getattr(event, _AGENT_FIELDS[kind], "") == event_filter.agent_id
+        )
         and (
             not event_filter.workflow_id
-            or getattr(event, "workflow_id", "") == event_filter.workflow_id
+            or getattr(event, _WORKFLOW_FIELDS[kind], "") == event_filter.workflow_id
         )
         and (
             not event_filter.subject
@@ -189,7 +195,8 @@ class SubscriptionIndex:
             yield from by_value.get(type(event).__name__, ())
         for name in _STRING_FIELDS:
             if by_value := by_field[name]:
-                yield from by_value.get(getattr(event, name, ""), ())
+                owner = OWNER_FIELD_BY_TYPE[name][type(event)]
+                yield from by_value.get(getattr(event, owner, ""), ())
         if (by_value := by_field["subject"]) and (name := SUBJECT_FIELD_BY_TYPE[type(event)]):
             yield from by_value.get(getattr(event, name), ())
 
@@ -211,8 +218,8 @@ class SubscriptionIndex:
         if not (self._type_counts[""] or self._type_counts[kind.__name__]):
             return np.flatnonzero(mask)
         for name in _STRING_FIELDS:
-            if by_field[name] and hasattr(kind, name):
-                mask |= columns.map_strings(name, by_field[name].__contains__) > 0
+            if by_field[name] and (owner := OWNER_FIELD_BY_TYPE[name][kind]):
+                mask |= columns.map_strings(owner, by_field[name].__contains__) > 0
         if by_field["subject"] and (subject := SUBJECT_FIELD_BY_TYPE[kind]):
             mask |= np.isin(columns.column(subject), list(by_field["subject"]))
         return np.flatnonzero(mask)

@@ -20,7 +20,9 @@ from raftalloc.client.stubs.throttle import ThrottleService
 from raftalloc.errors import Unavailable
 from raftalloc.integrations.llm import call
 from raftalloc.integrations.proxy.accounts import Accounts
+from raftalloc.integrations.proxy.call_log import CallLog
 from raftalloc.integrations.proxy.gateway import Gateway
+from raftalloc.integrations.proxy.options import parse_workflow_source
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.integrations.proxy.upstreams import Upstream
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, ScriptedProvider, base_url, eventually
@@ -95,7 +97,15 @@ class Team:
         self.serve()
 
     def serve(
-        self, *, wait=WAIT_TIMEOUT_S, connections=100, certificate=None, outage=0, **upstream
+        self,
+        *,
+        wait=WAIT_TIMEOUT_S,
+        connections=100,
+        certificate=None,
+        outage=0,
+        call_log=None,
+        workflow_from=None,
+        **upstream,
     ):
         """Start a proxy, to which later calls go."""
         upstream = {"url": URL(self._provider.url), "key": self._provider.key} | upstream
@@ -106,8 +116,9 @@ class Team:
 
         async def start():
             accounts = Accounts(connect, WAIT_TIMEOUT_S, outage)
-            self.gateway = Gateway([Upstream(self.name, **upstream)], accounts, wait)
-            self.server = ProxyServer(self.gateway, connections)
+            source = parse_workflow_source(workflow_from, ())
+            self.gateway = Gateway([Upstream(self.name, **upstream)], accounts, wait, source)
+            self.server = ProxyServer(self.gateway, connections, call_log)
             self.port = await self.server.start("127.0.0.1", 0, certificate)
 
         self._on_loop(start())
@@ -164,8 +175,30 @@ def team(cluster, manager, provider, on_loop, caplog):
     with contextlib.ExitStack() as stack:
         yield (team := Team(cluster, manager, provider, on_loop, stack))
     assert team.gateway.calls.used == team.gateway.waiting.used == team.gateway.buffered.used == 0
+    assert team.gateway.answers.used == 0
     log = "".join(each.getMessage() for each in caplog.get_records("call"))
     assert not [each for each in ("a call failed", "sk-provider", team.token.secret) if each in log]
+
+
+class LogFile:
+    """A call log, and a reader of its records."""
+
+    def __init__(self, path):
+        self.path, self.writer = path, CallLog(path)
+
+    def wait(self, count):
+        """Return the records, once there are exactly this many."""
+        eventually(lambda: self.path.exists() and self.path.read_text().count("\n"), count)
+        return [json.loads(line) for line in self.path.read_text().splitlines()]
+
+
+@pytest.fixture
+def log(team, tmp_path):
+    """Give the team a proxy with a call log."""
+    log = LogFile(tmp_path / "calls.jsonl")
+    with contextlib.closing(log.writer):
+        team.serve(call_log=log.writer)
+        yield log
 
 
 @pytest.fixture

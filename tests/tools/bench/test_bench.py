@@ -74,7 +74,7 @@ def test_http_benchmark_times_both_interfaces(run_bench):
 @pytest.mark.heavy
 def test_proxy_benchmark_reports_rates_and_the_memory_of_tls_streams(run_bench):
     figures = run_bench("proxy")["proxy"]
-    for name in "proxy_rate", "bare_rate", "memory_50_streams_1KB_prompts":
+    for name in "proxy_rate", "bare_rate", "logged_rate", "memory_50_streams_1KB_prompts":
         assert figures[name]["median"] > 0
 
 

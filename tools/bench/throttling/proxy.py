@@ -1,7 +1,7 @@
 """`raftalloc proxy` against a bare aiohttp pass-through, and its memory with many open streams.
 
 Both have the same event loop and garbage collector settings. The proxy's caller is a scoped tenant
-under a rate limit and a cost budget.
+under a rate limit and a cost budget. A second proxy also writes a call log.
 """
 
 import asyncio
@@ -56,9 +56,20 @@ async def measure(context: Context) -> None:
         bare_url = await bare.call("bare", upstream=upstream)
         for run in range(context.runs):
             context.log(f"run {run + 1} of {context.runs}")
-            async with run_proxy(cluster, f"bench={upstream}", *OPTIONS, KEY=KEY) as (proxy, url):
-                servers = {"bare": (bare.pid, bare_url), "proxy": (proxy.pid, url)}
+            options = (f"bench={upstream}", *OPTIONS)
+            log = cluster.directory / "calls.jsonl"
+            async with (
+                run_proxy(cluster, *options, KEY=KEY) as (proxy, url),
+                run_proxy(cluster, *options, f"--call-log={log}", KEY=KEY) as (logged, logged_url),
+            ):
+                servers = {
+                    "bare": (bare.pid, bare_url),
+                    "proxy": (proxy.pid, url),
+                    "logged": (logged.pid, logged_url),
+                }
                 await compare_rates(context, servers, tokens[0])
+            assert log.stat().st_size, "the call log is empty"
+            log.unlink()
             for kilobytes in PROMPT_KILOBYTES[: 1 if context.quick else None]:
                 await measure_streams(context, cluster, provider, tokens, kilobytes)
 
@@ -148,6 +159,8 @@ async def measure_streams(
 def relate(figures: Figures) -> None:
     title = "proxy / bare pass-through (target: 0.5)"
     figures.relate(title, (NAME, "proxy_rate"), [(NAME, "bare_rate", 1.0)])
+    title = "proxy with / without a call log (target: 0.9)"
+    figures.relate(title, (NAME, "logged_rate"), [(NAME, "proxy_rate", 1.0)])
 
 
 BENCH: Final = Bench(NAME, "the proxy's request rate, and its memory for streams", measure, relate)

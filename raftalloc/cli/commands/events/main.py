@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shlex
 import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -244,6 +245,9 @@ def timeline(
         suggest_audit_log(found.complete_from_ms)
     elif not found.events:
         output.print_line("no events match; names must be given in full", error=True)
+        owner = ("--workflow", workflow) if workflow else ("--agent", request.agent_id)
+        command = shlex.join(("raftalloc", "events", "read", "--type", "CallsBilled", *owner))
+        output.print_line(f"for API calls, run `{command}`", error=True)
     output.print_line("note: waits for rate limits are not included", error=True)
 
 

@@ -1,7 +1,7 @@
 """`raftalloc proxy`: serve leases, rate limits and budgets over HTTP."""
 
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,8 +15,9 @@ from raftalloc.cli.listening import ProbeAddress, load_certificate, naming_port,
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.integrations.proxy.accounts import Accounts
+from raftalloc.integrations.proxy.call_log import CallLog
 from raftalloc.integrations.proxy.gateway import OWN_NAME, Gateway
-from raftalloc.integrations.proxy.options import parse_upstreams
+from raftalloc.integrations.proxy.options import parse_upstreams, parse_workflow_source
 from raftalloc.integrations.proxy.server import ProxyServer
 from raftalloc.runtime.memory import pace_garbage_collection, refreeze_gc
 from raftalloc.server.transport.descriptors import raise_descriptor_limit
@@ -58,7 +59,7 @@ def proxy(
         list[str] | None,
         typer.Option(
             metavar="NAME=HEADER",
-            help="Header for that key. Default: the one with the caller's token. Repeatable.",
+            help="Header for that key. Default: the one that an LLM API needs, or else the caller's. Repeatable.",
         ),
     ] = None,
     allow_plaintext_key: Annotated[
@@ -80,6 +81,21 @@ def proxy(
         typer.Option(
             metavar="NAME=MODEL=LIMIT",
             help="Use another rate limit for these models; * matches anything. The first match wins.",
+        ),
+    ] = None,
+    workflow_from: Annotated[
+        str | None,
+        typer.Option(
+            metavar="user|header:NAME",
+            help="Bill each call to its end user as a workflow: OpenAI's or Anthropic's field, or a header.",
+        ),
+    ] = None,
+    call_log: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            readable=False,
+            help="Append a line of JSON for each call, served or refused. Rotation needs no signal.",
         ),
     ] = None,
     port: Annotated[
@@ -134,6 +150,9 @@ def proxy(
         --api-key-env openai=OPENAI_API_KEY
       # Serve a local model that needs no key, under the rate limit llama
       raftalloc proxy llama=http://127.0.0.1:8000 --port 8081
+      # Record each call, and bill it to the end user that it names
+      raftalloc proxy llama=http://127.0.0.1:8000 \
+        --call-log calls.jsonl --workflow-from user
     """
     configured = parse_upstreams(
         upstreams or (),
@@ -144,6 +163,7 @@ def proxy(
         allow=allow or (),
         model_limit=model_limit or (),
     )
+    workflow_source = parse_workflow_source(workflow_from, configured)
     https = load_certificate(certificate, key)
     probes = parse_probe_address(http)
     tls = connection.tls()
@@ -151,10 +171,12 @@ def proxy(
     def connect(token: str) -> Client:
         return Client(connection.endpoints, tls=tls, timeout=connection.timeout, token=token)
 
-    async def serve() -> None:
+    async def serve(records: CallLog | None) -> None:
         await connect("").close()  # Reports invalid endpoints before listening.
-        gateway = Gateway(configured, Accounts(connect, connection.timeout, outage), wait)
-        server = ProxyServer(gateway, raise_descriptor_limit() // 2)  # A call takes two sockets.
+        accounts = Accounts(connect, connection.timeout, outage)
+        gateway = Gateway(configured, accounts, wait, workflow_source)
+        connections_max = raise_descriptor_limit() // 2  # A call takes two sockets.
+        server = ProxyServer(gateway, connections_max, records)
         metrics = ProxyMetrics([OWN_NAME, *(each.name for each in configured)], server.sample)
         monitoring = HttpServer(metrics=metrics.render, health=str, ready=server.problem)
         async with AsyncExitStack() as stack:
@@ -175,8 +197,9 @@ def proxy(
             await shutdown.wait()
             log.info("draining", calls=gateway.calls.used, seconds=drain)
 
-    # asyncio's own loop would take 256 KiB for each TLS connection.
-    uvloop.run(serve())
+    with closing(CallLog(call_log)) if call_log else nullcontext() as records:
+        # asyncio's own loop would take 256 KiB for each TLS connection.
+        uvloop.run(serve(records))
 
 
 def _announce(origin: str, upstreams: Sequence[Upstream], *, as_json: bool) -> None:

@@ -64,7 +64,7 @@ async def respond(
     call.is_admitted = True
     for _ in range(PAGES_MAX):
         exchange = CountedRequest(None, NETWORK_ERRORS)
-        with contextlib.closing(Relay(route, exchange, None)) as relay:
+        with contextlib.closing(Relay(route, exchange, None, call.record)) as relay:
             await relay.send(session, "GET", headers, b"")
             if not relay.is_accepted:
                 return await relay.respond(request, call)
