@@ -37,6 +37,7 @@ from raftalloc.integrations.proxy.leases.requests import LEASE_BODY_BYTES_MAX
 from raftalloc.integrations.proxy.models import listing
 from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay, open_session
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream, find_route
+from raftalloc.runtime.system import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
@@ -65,6 +66,7 @@ _TIMEOUT_HEADERS: Final = ("x-stainless-read-timeout", "x-stainless-timeout", "x
 _STREAM_PATHS: Final = (":streamGenerateContent", "/converse-stream", "-with-response-stream")
 _BOTOCORE_TIMEOUT_SECONDS: Final = 60.0
 """The default read timeout of boto3, which sends no such header."""
+_clock: Final = SystemClock()
 
 
 class Gateway:
@@ -307,8 +309,7 @@ class Gateway:
         limiter = limiter_for(record.model)
         record.provider = limiter.name
         timeout = self._longest_wait(headers)
-        now = asyncio.get_running_loop().time
-        started_at = now()
+        started_at = _clock.monotonic()
         self.waiting.take(account.principal)
         try:
             if plan:
@@ -322,7 +323,7 @@ class Gateway:
             raise unpriced_api(name) from None
         finally:
             self.waiting.release(account.principal)
-            record.waited += now() - started_at
+            record.waited += _clock.monotonic() - started_at
 
     def _longest_wait(self, headers: Mapping[str, str]) -> float:
         if text := next(filter(None, map(headers.get, _TIMEOUT_HEADERS)), None):

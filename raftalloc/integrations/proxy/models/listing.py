@@ -16,6 +16,7 @@ from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.llm.call import CountedRequest
 from raftalloc.integrations.llm.payload import JsonObject, as_object, as_text
 from raftalloc.integrations.proxy.errors import ProxyError
+from raftalloc.integrations.proxy.headers import COST
 from raftalloc.integrations.proxy.relay import NETWORK_ERRORS, Relay
 from raftalloc.values.numbers import is_id
 
@@ -80,7 +81,7 @@ async def respond(
         if not (cursor := _next_page(page, is_backward=is_backward)):
             body = _join(page, shown, int(limit) if is_id(limit) else 0, is_backward=is_backward)
             content = body["data"] if isinstance(reply, list) else body
-            return web.json_response(content, headers={"cache-control": "no-store"})
+            return web.json_response(content, headers={"cache-control": "no-store", COST: "0"})
         route = route._replace(url=route.url.update_query(cursor | _larger_page(route)))
     raise _unreadable(route)
 
