@@ -52,6 +52,7 @@ SECTIONS_BY_PAGE: Final[dict[str, list[Section]]] = {
         _lists("raftalloc/client/handles/environment.py", "Variables"),
         _lists("raftalloc/cli/job/labels.py", "Labels"),
     ],
+    "reference/llm.md": [_lists("raftalloc/integrations/llm/records.py", "Fields")],
     "reference/reports.md": [
         _lists("raftalloc/client/model/bill_lines.py", "Columns", "Items"),
         _lists(f"{PROTOS}/analytics.proto", "Causes"),

@@ -1,6 +1,20 @@
 """The record of one call, for the proxy's call log and the SDK wrapper's logger.
 
 It has names and figures only. A path, a query or an error's text could hold a prompt.
+
+Fields:
+    `time`: The call's arrival, in UTC.
+    `principal`, `token_id`: The caller. They are null for a bad key, for a path that is refused
+        before the key is read, and in the wrapper.
+    `quota`, `agent`, `workflow`: Who pays. `workflow` is null where reports show `(none)`.
+    `provider`, `model`: The rate limit and the model that are billed, which may be a fallback.
+    `status`, `code`: The HTTP status, or 499 if the caller left, and raftalloc's own error code.
+    `input_tokens`, `output_tokens`, `cache_read_tokens`, `cache_write_tokens`, `cache_write_1h_tokens`:
+        The billed counts.
+    `cost`: The cost at the prices of the moment. It is 0 for a refusal, and null without a price.
+    `is_estimated`: Whether the cost is an estimate, as for a cut stream.
+    `wait_ms`, `duration_ms`: The wait for a permit, and the whole call.
+    `request_id`: The provider's ID of the call. Gemini sends none.
 """
 
 import functools
