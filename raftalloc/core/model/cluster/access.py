@@ -32,11 +32,11 @@ CLUSTER_PERMISSIONS: Final = (MANAGE_QUEUE, MANAGE_CLUSTER, BACKUP, AUDIT, MANAG
 """Permissions that only a cluster-wide binding grants."""
 PERMISSIONS: Final = (
     *_AGENT,
-    CALL,
     *_OVERRIDES,
     *FLEET_PERMISSIONS,
     MANAGE_QUOTAS,
     *CLUSTER_PERMISSIONS,
+    CALL,
 )
 
 ADMIN: Final = "admin"
@@ -51,11 +51,11 @@ BUILT_IN_ROLES: Final[dict[str, tuple[str, ...]]] = {
     OPERATOR: (*_AGENT, *_OVERRIDES, *FLEET_PERMISSIONS, MANAGE_QUEUE),
     "quota-admin": (VIEW, MANAGE_QUOTAS),
     "agent": _AGENT,
-    CALLER: (CALL,),
     "node": (REGISTER_NODES,),
     "auditor": (VIEW, AUDIT),
     "viewer": (VIEW,),
     LEGACY: (*_AGENT, *FLEET_PERMISSIONS, MANAGE_QUOTAS, MANAGE_QUEUE, MANAGE_CLUSTER, BACKUP),
+    CALLER: (CALL,),
 }
 
 LOCAL: Final = "local"
