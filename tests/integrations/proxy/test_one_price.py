@@ -120,6 +120,7 @@ def test_caller_without_the_package_is_billed_an_estimate(routes, monkeypatch):
         routes.call(route, SONNET, LONG)
     routes.expect(0, 3 * 0.765)
     routes.set_prices({SONNET: {"input_tokens": 1, "output_tokens": 2}})
+    routes.team.serve()  # A running proxy may still admit a call under the earlier prices.
     for route in ROUTES:
         routes.call(route, SONNET, LONG)
     routes.expect(3 * 0.252, 3 * 0.765)
