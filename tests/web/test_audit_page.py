@@ -91,7 +91,7 @@ def test_expired_token_is_recorded_under_its_principal(site, expect_denial, quot
 
 
 @as_each_user
-def test_revoked_token_of_an_open_page_is_anonymous(site, expect_denial, quota):
+def test_revoked_token_of_an_open_page_is_recorded_under_its_principal(site, expect_denial, quota):
     token, issued = site.issue_token(f"gone{quota}", "admin", quota=quota)
     page = site.sign_in(token, timezone_id=ZONE)
     expect(page.locator(".user")).to_contain_text(f"gone{quota}")
@@ -99,7 +99,7 @@ def test_revoked_token_of_an_open_page_is_anonymous(site, expect_denial, quota):
     site.run(site.manager.client.access.revoke_token(revocation))
     expect(page.locator(".sign-in")).to_contain_text("revoked")
     page.context.close()
-    expect_denial(ANONYMOUS)
+    expect_denial(f"gone{quota}")
 
 
 def test_cli_is_recorded_under_its_token(site, expect_denial):

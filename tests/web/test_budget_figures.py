@@ -166,7 +166,8 @@ def test_all_interfaces_give_the_same_figures(site):
         return status
 
     before = from_python()
-    tenant = Client(site.cluster.endpoints, tls=site.cluster.tls, token=site.token)
+    key, _ = site.issue_token("key", "caller", quota="vision")
+    tenant = Client(site.cluster.endpoints, tls=site.cluster.tls, token=key)
     balance = site.run(read_balance(tenant, "vision", ""))["budgets"][0]
     site.run(tenant.close())
     (forecast,) = site.run(site.manager.analyze_forecast(quota="vision")).budgets
