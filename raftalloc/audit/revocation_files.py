@@ -8,6 +8,9 @@ A file holds the cluster's ID and then the last change of each subject, as JSON 
 as the data directory is. A replica only adds to its files, so that an empty cluster that was started by
 mistake does not erase them. They can thus hold changes of another cluster with the same ID. So a token
 is identified by its digest, and a change counts only if it follows the backup in both index and time.
+
+A replica that cannot write its files logs a warning, keeps serving and tries again. A restore warns of an
+unreadable file, and ignores another cluster's.
 """
 
 import errno

@@ -29,7 +29,7 @@ def metrics_page() -> Iterator[str]:
     yield "# Metric reference"
     yield (
         "Each process serves its metrics and the standard `process_*` ones at `/metrics`. The "
-        "[monitoring guide](../guides/monitor.md) covers label values and alerts."
+        "[monitoring guide](../guides/monitor.md) covers alerts, dashboards and queries."
     )
     for title, rows in (
         ("Replica", replica_rows()),

@@ -3,6 +3,10 @@
 Committing one entry wakes each replica several times, so every wake-up does only the work on the
 critical path. A follower starts its disk write before applying anything. A response that completes
 a majority commits, applies and notifies callers in the same callback.
+
+A leader appends a proposal at once, unless it is writing its log or a tick is due. The next tick then
+appends all that have arrived. Gossip and the incident log run in a tick only if the role, term, leader or
+connections have changed, or the periodic upkeep is due.
 """
 
 from typing import TYPE_CHECKING, Final
