@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2, quotas_pb2
 from raftalloc.core.model.events import AWAITING_NODE
+from raftalloc.core.model.quotas.billing_calendar import Zone
 from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.quotas.periods import ROLLING, format_period
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, QUOTA_BUDGET_FIELDS
@@ -102,7 +103,7 @@ class Selector:
         if budget.period == ROLLING:  # It renews in small steps, so the whole window is its period.
             self._state.refusals[key] = at_ms + budget.length_ms
         else:
-            self._state.refusals[key] = refusal.renews_ms or use.ends_ms
+            self._state.refusals[key] = refusal.renews_ms or _period_end_ms(use, at_ms)
         return alerts.budget_refused(at_ms, refusal, format_period(budget.period, budget.length_ms))
 
     async def _find_budget(self, refusal: Refusal) -> quotas_pb2.BudgetUsage | None:
@@ -150,6 +151,13 @@ def _to_refusal(detail: Detail) -> Refusal:
         left=numbers[f"left_time.{kind}"],
         renews_ms=numbers.get(RENEWS_AT, 0),
     )
+
+
+def _period_end_ms(use: quotas_pb2.BudgetUsage, at_ms: int) -> int:
+    """Return the end of the calendar period at `at_ms`, which may precede the listed period."""
+    period = use.budget.period
+    offset_ms = Zone().nearest_boundary_ms(period, use.ends_ms) - use.ends_ms
+    return Zone(offsets_ms=(offset_ms,)).end_ms(period, at_ms)
 
 
 def _circuit(detail: Detail) -> str:

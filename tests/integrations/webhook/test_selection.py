@@ -18,11 +18,11 @@ from raftalloc.server.convert.events import detail_json
 HOUR_MS = 3_600_000
 
 
-async def select_all(timed_events, **budget):
+async def select_all(timed_events, ends_ms=0, **budget):
     """Return the times of the events that become alerts, and the state afterwards."""
 
     async def list_quotas(_):
-        use = {"budget": {"kind": "cost", "amount_unit_s": 100, **budget}}
+        use = {"budget": {"kind": "cost", "amount_unit_s": 100, **budget}, "ends_ms": ends_ms}
         return quotas_pb2.ListQuotasResponse(quotas=[{"agent_type": "acme", "budgets": [use]}])
 
     state = State("local", Cursor())
@@ -58,6 +58,14 @@ def test_refusal_is_reported_once_in_each_period(run, budget, step_hours, expect
     times, state = run(select_all(refusals, **budget))
     assert times == [hour * HOUR_MS for hour in expected_hours]
     assert state.refusals == {}
+
+
+@pytest.mark.parametrize("midnight", [24, 23, 11, 32])
+def test_refusal_that_is_read_late_does_not_hide_that_of_the_next_period(run, midnight):
+    hours = [midnight - 2, midnight - 1, midnight, midnight + 23]
+    refusals = [(hour * HOUR_MS, refused(0, "duration_ms")) for hour in hours]
+    times, _ = run(select_all(refusals, ends_ms=midnight * HOUR_MS + DAY_MS, period=DAY))
+    assert times == [(midnight - 2) * HOUR_MS, midnight * HOUR_MS]
 
 
 def test_standing_reservation_counts_only_under_a_budget_of_the_quota(run):
