@@ -45,12 +45,15 @@ class Alert:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A refusal by a quota's budget, with amounts in unit-seconds. `renews_ms` is 0 if unknown."""
+    """A refusal by a quota's budget, with amounts in unit-seconds.
+
+    `requested` is None for a request that was queued instead. `renews_ms` is 0 if unknown.
+    """
 
     quota: str
     kind: str
     amount: int
-    requested: int
+    requested: int | None
     left: int
     renews_ms: int
 
@@ -79,20 +82,20 @@ def budget_reached(at_ms: int, detail: Detail) -> Alert:
 
 def budget_refused(at_ms: int, refusal: Refusal, period: str | None) -> Alert:
     """Describe a refusal. `period` is None if the budget has been changed or deleted since."""
-    kind = refusal.kind
+    kind, requested = refusal.kind, refusal.requested
     budget = format_unit_seconds(kind, refusal.amount) + (f"/{period}" if period else "")
-    need = f"It needed {format_unit_seconds(kind, refusal.requested)}, and"
+    action = "made a request wait" if requested is None else "refused a request"
+    need = f"It needed {format_unit_seconds(kind, requested)}, and" if requested else "Only"
     text = (
-        f"The {_name(kind)} budget of quota {_name(refusal.quota)} has refused a request. "
-        f"{need if refusal.requested else 'Only'} {format_unit_seconds(kind, refusal.left)} "
-        f"of {budget} is left."
+        f"The {_name(kind)} budget of quota {_name(refusal.quota)} has {action}. "
+        f"{need} {format_unit_seconds(kind, refusal.left)} of {budget} is left."
     )
     facts = {
         "quota": refusal.quota,
         "kind": kind,
         "period": period,
         "amount": _to_display_units(kind, refusal.amount),
-        "requested": _to_display_units(kind, refusal.requested),
+        "requested": None if requested is None else _to_display_units(kind, requested),
         "left": _to_display_units(kind, refusal.left),
         "renews_at": iso_time(refusal.renews_ms) if refusal.renews_ms else None,
     }

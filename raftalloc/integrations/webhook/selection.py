@@ -10,6 +10,7 @@ from raftalloc.core.model.quotas.calendars import DAY_MS
 from raftalloc.core.model.quotas.periods import ROLLING, format_period
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, QUOTA_BUDGET_FIELDS
 from raftalloc.core.model.rejections.codes import RENEWS_AT
+from raftalloc.core.model.scheduling.blockers import BUDGET, Blocker
 from raftalloc.integrations.webhook import alerts
 from raftalloc.integrations.webhook.alerts import Alert, Detail, Refusal
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 EVENT_TYPES: Final = (
     "BudgetReached",
     "Refused",
+    "Queued",
     "ProviderBlocked",
     "ProviderResumed",
     "CircuitRemoved",
@@ -52,6 +54,8 @@ class Selector:
                 return alerts.budget_reached(at_ms, detail)
             case "Refused", _ if await self._is_refused_by_quota_budget(detail):
                 return await self._select_refusal(at_ms, _to_refusal(detail))
+            case "Queued", {"blocker": blocker} if blocker.startswith(f"{BUDGET}:"):
+                return await self._select_wait(at_ms, Blocker.decode(blocker))
             case "ProviderBlocked", _ if self._begin(_circuit(detail)):
                 return alerts.provider_blocked(at_ms, detail)
             case "ProviderResumed" | "CircuitRemoved", _:
@@ -106,11 +110,26 @@ class Selector:
             self._state.refusals[key] = refusal.renews_ms or _period_end_ms(use, at_ms)
         return alerts.budget_refused(at_ms, refusal, format_period(budget.period, budget.length_ms))
 
-    async def _find_budget(self, refusal: Refusal) -> quotas_pb2.BudgetUsage | None:
+    async def _select_wait(self, at_ms: int, blocker: Blocker) -> Alert | None:
+        """Treat a wait for a budget as a refusal. Its event has only the quota and the kind."""
+        quota, kind = await self._find_quota(blocker.name), blocker.kind
+        if quota.delegations or any(each.kind == kind for each in quota.allowance.workflow_budgets):
+            return None  # The request may be waiting for one of those.
+        uses = [use for use in quota.budgets if use.budget.kind == kind]
+        if not uses:
+            return None
+        use = min(uses, key=lambda each: each.available_unit_s)
+        amount, left = use.budget.amount_unit_s, use.available_unit_s
+        return await self._select_refusal(at_ms, Refusal(blocker.name, kind, amount, None, left, 0))
+
+    async def _find_quota(self, name: str) -> quotas_pb2.QuotaUsage:
         if self._quotas is None:
             listed = await self._client.quotas.list_quotas(quotas_pb2.ListQuotasRequest())
             self._quotas = {quota.agent_type: quota for quota in listed.quotas}
-        for use in self._quotas.get(refusal.quota, quotas_pb2.QuotaUsage()).budgets:
+        return self._quotas.get(name, quotas_pb2.QuotaUsage())
+
+    async def _find_budget(self, refusal: Refusal) -> quotas_pb2.BudgetUsage | None:
+        for use in (await self._find_quota(refusal.quota)).budgets:
             if (use.budget.kind, use.budget.amount_unit_s) == (refusal.kind, refusal.amount):
                 return use
         return None

@@ -104,6 +104,26 @@ def test_only_the_first_refusal_of_a_budget_is_reported(run_scenario, period):
     run_scenario(scenario)
 
 
+def test_wait_for_a_budget_of_the_quota_counts_as_a_refusal(run_scenario, chat):
+    async def scenario(manager, alerts):
+        await manager.register_node("box", {"cpu": 4})
+        budgets = {"cpu": "10h/30d"}
+        await manager.set_quota("acme", budgets=budgets)
+        await manager.set_quota("users", budgets={"cpu": "99h/30d"}, workflow_budgets=budgets)
+        for team in "acme", "users":
+            await manager.acquire(cpu=1, agent_type=team, duration="6h")
+            for _ in range(2):
+                with pytest.raises(Rejected, match="budget"):
+                    await manager.acquire(cpu=1, agent_type=team, duration="6h", wait="0.1s")
+        assert len(await read_log(manager.client, "Queued")) == 4
+        assert pick(await alerts(), "type", "quota", "requested", "amount") == [
+            ("budget_refused", "acme", None, 10)
+        ]
+        assert b"has made a request wait. Only " in chat.posts[0][1]
+
+    run_scenario(scenario)
+
+
 def test_budgets_of_workflows_are_not_reported(run_scenario):
     async def scenario(manager, alerts):
         await manager.set_quota("acme", workflow_budgets={"cost": "1/30d"})
