@@ -47,7 +47,8 @@ class Alert:
 class Refusal:
     """A refusal by a quota's budget, with amounts in unit-seconds.
 
-    `requested` is None for a request that was queued instead. `renews_ms` is 0 if unknown.
+    `requested` is None for a request that was queued instead, and `left` is then the present
+    balance. `renews_ms` is 0 if unknown.
     """
 
     quota: str
@@ -84,11 +85,11 @@ def budget_refused(at_ms: int, refusal: Refusal, period: str | None) -> Alert:
     """Describe a refusal. `period` is None if the budget has been changed or deleted since."""
     kind, requested = refusal.kind, refusal.requested
     budget = format_unit_seconds(kind, refusal.amount) + (f"/{period}" if period else "")
-    action = "made a request wait" if requested is None else "refused a request"
     need = f"It needed {format_unit_seconds(kind, requested)}, and" if requested else "Only"
+    action = "made a request wait. Now" if requested is None else f"refused a request. {need}"
     text = (
-        f"The {_name(kind)} budget of quota {_name(refusal.quota)} has {action}. "
-        f"{need} {format_unit_seconds(kind, refusal.left)} of {budget} is left."
+        f"The {_name(kind)} budget of quota {_name(refusal.quota)} has {action} "
+        f"{format_unit_seconds(kind, refusal.left)} of {budget} is left."
     )
     facts = {
         "quota": refusal.quota,

@@ -119,7 +119,7 @@ def test_wait_for_a_budget_of_the_quota_counts_as_a_refusal(run_scenario, chat):
         assert pick(await alerts(), "type", "quota", "requested", "amount") == [
             ("budget_refused", "acme", None, 10)
         ]
-        assert b"has made a request wait. Only " in chat.posts[0][1]
+        assert b"has made a request wait. Now " in chat.posts[0][1]
 
     run_scenario(scenario)
 

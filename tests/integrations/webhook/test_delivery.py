@@ -88,11 +88,14 @@ def test_lost_events_are_reported(run, tmp_path, chat, cause):
             await register(client)
             await export(create(client, chat))
             await cause_alert(client, "missed")
+        (path,) = tmp_path.glob("state/*/*.json")
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"ongoing": {"node box": [""]}}))
         directory = tmp_path / ("data" if cause == "retention" else "new")
         async with replica(directory, hours_later=24 * 9) as client:
             await (prune if cause == "retention" else register)(client)
             (message,) = await export(create(client, chat))
             assert cause in message
+            assert json.loads(path.read_text())["ongoing"] == {}  # The node may have returned.
             await cause_alert(client, "later")
             await export(create(client, chat))
 
