@@ -128,8 +128,10 @@ class Account:
         agent, quota = [
             check_name(headers.get(each, ""), field=each, optional=True) for each in (AGENT, QUOTA)
         ]
-        quotas = [quota] if quota else sorted(filter(None, self._ceilings)) or [""]
-        return await self._model_lists.read(tuple(quotas), agent or self.principal)
+        quotas = [quota] if quota else list(filter(None, self._ceilings))
+        return await self._model_lists.read(
+            quotas, agent or self.principal, is_outage=self._error is not None
+        )
 
     def refresh(self) -> None:
         """Check the token in the background, if it is in use or its last check failed."""
@@ -161,6 +163,7 @@ class Account:
         """Report the remaining usage, and disconnect."""
         if self._check is not None and self._check.cancel():
             await asyncio.wait([self._check])
+        await self._model_lists.close()
         await self._limiters.flush()
         await self._limiters.close()
         await self.client.close()
@@ -210,6 +213,7 @@ class Account:
         self._expires_ms = identity.token_expires_ms
         self._verified_at = self._now()
         self._error = None
+        self._model_lists.prefetch(quotas, self.principal)
 
 
 class Accounts:

@@ -7,6 +7,7 @@ import pytest
 
 from raftalloc.client.stubs.generated import QuotasService
 from raftalloc.errors import Unavailable
+from tests.integrations.llm.support import PROMPT, eventually
 from tools.support.mock_provider.replies import error_reply, json_reply
 
 pytestmark = pytest.mark.slow
@@ -94,13 +95,30 @@ def test_key_of_several_quotas_lists_the_models_of_any_or_of_the_named_one(team,
     assert json.loads(get(team, x_raftalloc_quota=other).text)["data"] == entries("b")
 
 
-def test_latest_lists_apply_during_an_outage(team, provider, monkeypatch):
+@pytest.mark.parametrize(("models", "shown"), [([], ["a", "b"]), (["a"], ["a"])])
+def test_key_that_has_only_made_calls_lists_its_models_during_an_outage(
+    team, provider, monkeypatch, outage, models, shown
+):
+    attempts = []
+
     async def fail(*_):
+        attempts.append("get_balance")
         raise Unavailable("no replica answers")
 
-    team.set_quota(models=["a"])
+    def listed(**headers):
+        return json.loads(get(team, **headers).text)["data"]
+
+    team.set_quota(models=models or "any")
+    team.serve(outage=600)
     provider.retrieve = lambda _: json_reply({"data": entries("a", "b")})
-    before = get(team).text
+    assert team.call(body=PROMPT | {"model": "a"}).status == 200
+    account = team.gateway._accounts._accounts[team.token.secret]
+    eventually(lambda: account._model_lists._latest, {(team.name, ""): [models] if models else []})
     monkeypatch.setattr(QuotasService, "get_balance", fail)
-    assert get(team).text == before
-    assert get(team, x_raftalloc_agent="unseen").status == 503
+    assert listed() == listed(x_raftalloc_agent="unseen") == entries(*shown)
+    assert get(team, x_raftalloc_quota="unseen").status == 503
+    outage.append("start")
+    eventually(lambda: listed() and account._error is not None)
+    attempts.clear()
+    assert listed() == entries(*shown)
+    assert not attempts, "a listing waited for a cluster that is known to be down"
