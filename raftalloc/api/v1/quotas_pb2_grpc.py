@@ -122,7 +122,7 @@ class QuotasServicer(object):
         """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
         scope, a principal without `view` gets only the allowed models.
 
-        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may not charge that quota).
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may neither charge nor view that quota).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

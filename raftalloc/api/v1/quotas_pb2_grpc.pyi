@@ -51,7 +51,7 @@ class QuotasStub:
     """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
     scope, a principal without `view` gets only the allowed models.
 
-    Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may not charge that quota).
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may neither charge nor view that quota).
     """
     ListQuotas: _grpc.UnaryUnaryMultiCallable[_quotas_pb2.ListQuotasRequest, _quotas_pb2.ListQuotasResponse]
     """Lists quotas with their limits and usage."""
@@ -128,7 +128,7 @@ class QuotasAsyncStub(QuotasStub):
     """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
     scope, a principal without `view` gets only the allowed models.
 
-    Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may not charge that quota).
+    Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may neither charge nor view that quota).
     """
     ListQuotas: _aio.UnaryUnaryMultiCallable[_quotas_pb2.ListQuotasRequest, _quotas_pb2.ListQuotasResponse]  # type: ignore[assignment]
     """Lists quotas with their limits and usage."""
@@ -220,7 +220,7 @@ class QuotasServicer(metaclass=_abc_1.ABCMeta):
         """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
         scope, a principal without `view` gets only the allowed models.
 
-        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may not charge that quota).
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may neither charge nor view that quota).
         """
 
     @_abc_1.abstractmethod

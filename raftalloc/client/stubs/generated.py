@@ -1175,7 +1175,7 @@ class QuotasService(Service):
         """Gets the budgets and the lists of models that bind a caller. Of the quotas above the caller's
         scope, a principal without `view` gets only the allowed models.
 
-        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may not charge that quota).
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, also if the caller may neither charge nor view that quota).
         """
         return await self._caller.read(
             self._method("GetBalance"),

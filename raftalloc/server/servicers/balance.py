@@ -37,7 +37,8 @@ def find_payer(state: State, request: pb.GetBalanceRequest, call: Call) -> str:
     name = match_agent_type(state, caller, named, call.scope.confined_to).agent_type
     target = Target("agent_type", name, None)
     is_known = request.models_only or is_known_type(state, name)
-    if not (is_known and any(each.covers(state, target) for each in call.authority.grants)):
+    may_charge = any(each.covers(state, target) for each in call.authority.grants)
+    if not (is_known and (may_charge or call.authority.scope_of(VIEW).covers(state, name))):
         raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
     return name
 

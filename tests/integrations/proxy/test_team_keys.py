@@ -105,6 +105,14 @@ def test_the_balance_includes_the_budgets_of_a_parent(team, manager, provider):
         assert not shown["other_budgets_may_apply"]
 
 
+def test_key_reads_the_balance_of_another_quota_only_if_it_may_view_it(team, manager):
+    other = f"other-{team.name}"
+    manager.set_quota(other, {}, budgets=TOKENS)
+    assert balance(team, x_raftalloc_quota=other)["error"]["code"] == "UNKNOWN_QUOTA"
+    manager.bind_role(team.name, "viewer", quota=other)
+    assert [each["left"] for each in balance(team, x_raftalloc_quota=other)["budgets"]] == [10_000]
+
+
 @pytest.mark.parametrize("rate", [{"tokens": "1000/day"}, {"requests": "1/day"}])
 def test_a_refusal_gives_the_delay_and_any_output_limit_that_counted(team, provider, rate):
     team.set_limit(**rate)
