@@ -27,7 +27,8 @@ def key_headers(host, path, used, key="key", scheme="Bearer ", **options):
     [
         (GEMINI_HOST, GENERATE, "key", GOOGLE),
         (GEMINI_HOST, "/v1/models", "key", GOOGLE),
-        ("gateway.test", GENERATE, "key", GOOGLE),
+        ("gateway.test", GENERATE, "AIzaKey", GOOGLE),
+        ("aiplatform.googleapis.com", VERTEX, "key", GOOGLE),
         (GEMINI_HOST, "/v1beta/openai/chat/completions", "key", BEARER),
         (GEMINI_HOST, "/v1beta/openai/models", "key", BEARER),
         ("aiplatform.googleapis.com", VERTEX, "ya29.key", BEARER),
@@ -53,13 +54,28 @@ def test_known_api_gets_its_own_header_whichever_had_the_token(host, path, key, 
         (CHAT, BEARER, [BEARER]),
         (CHAT, X_API, [X_API, BEARER]),
         ("/v1/messages", X_API, [X_API]),
-        ("/v1/messages", BEARER, [BEARER, X_API]),
+        ("/v1/messages", BEARER, [BEARER]),
+        (GENERATE, BEARER, [BEARER]),
+        (GENERATE, GOOGLE, [GOOGLE]),
         ("/openai/v1/responses", AZURE, [AZURE]),
         ("/openai/deployments/d/chat/completions", BEARER, [BEARER]),
     ],
 )
 def test_unknown_host_also_gets_the_header_of_the_caller(path, used, sent):
     assert list(key_headers("gateway.test", path, used)) == sent
+
+
+@pytest.mark.parametrize(
+    ("path", "used", "sent"),
+    [
+        ("/anthropic/v1/messages", AZURE, X_API),
+        ("/anthropic/v1/messages", BEARER, BEARER),
+        ("/models/chat/completions", AZURE, AZURE),
+        ("/models/chat/completions", BEARER, BEARER),
+    ],
+)
+def test_foundry_gets_a_bearer_token_or_the_header_of_its_api(path, used, sent):
+    assert list(key_headers("a.services.ai.azure.com", path, used)) == [sent]
 
 
 def test_option_and_other_apis_keep_their_header():
