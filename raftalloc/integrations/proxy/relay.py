@@ -32,8 +32,8 @@ CONNECT_SECONDS: Final = 10.0
 SILENCE_SECONDS: Final = 900.0
 """Longer than the SDKs' default timeout."""
 STALL_SECONDS: Final = 60.0
-KEEP_ALIVE_SECONDS: Final = 20.0
-"""How long the white space with which a provider keeps a slow call's connection alive is held back."""
+KEEP_ALIVE_SECONDS: Final = 2.0
+"""How long a provider's padding, or a possible stream, is held back. httpx gives up after 5 silent seconds."""
 NETWORK_ERRORS: Final = NetworkErrors(
     not_sent=(aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, RaftallocError),
     failures=(aiohttp.ClientError, HttpProcessingError),
@@ -142,15 +142,19 @@ class Relay:
     async def hold_answer(self, memory: Capacity, principal: str) -> None:
         """Read a document to its end, so that its headers can have its cost. Raises `ProxyError`.
 
-        One that does not fit in `memory`, or that stays blank for long, is passed on without it.
+        One that does not fit in `memory`, or that lasts while blank or possibly a stream, is passed on without it.
         """
         if self._has_ended or self.stream is not None or not self._is_document():
             return
         now = asyncio.get_running_loop().time
         deadline = now() + KEEP_ALIVE_SECONDS
         is_blank = True
+        # The request for an unknown path does not tell whether its answer is a stream.
+        may_stream = (
+            self._route.purpose is Purpose.ALLOWED and self._response.content_length is None
+        )
         self._memory = memory, principal
-        while not (self._has_ended or (is_blank and now() >= deadline)):
+        while not (self._has_ended or ((is_blank or may_stream) and now() >= deadline)):
             self._held.append(chunk := await self._read())
             is_blank = is_blank and not chunk.strip()
             try:

@@ -9,6 +9,7 @@ from collections import Counter
 from datetime import datetime
 
 import anthropic
+import httpx2
 import openai
 import pytest
 
@@ -180,10 +181,15 @@ def test_large_answer_has_its_cost_unless_memory_is_short(team, provider):
 
 @pytest.mark.parametrize(
     ("path", "start"),
-    [("/v1/chat/completions", b"\n"), ("/v1beta/models/mock:streamGenerateContent", b"[")],
+    [
+        ("/v1/chat/completions", b"\n"),
+        ("/v1beta/models/mock:streamGenerateContent", b"["),
+        ("/generate", b"{"),
+    ],
 )
 def test_keep_alives_and_streams_of_json_are_not_held(team, provider, monkeypatch, path, start):
-    monkeypatch.setattr(relay, "KEEP_ALIVE_SECONDS", 0 if start == b"\n" else WAIT_TIMEOUT_S)
+    monkeypatch.setattr(relay, "KEEP_ALIVE_SECONDS", WAIT_TIMEOUT_S if start == b"[" else 0)
+    team.serve(allowed=("/generate",))
 
     def chunks():
         yield start
@@ -193,6 +199,10 @@ def test_keep_alives_and_streams_of_json_are_not_held(team, provider, monkeypatc
     provider.script = lambda: Reply(200, chunks(), JSON)
     response = team.send(path).getresponse()
     assert (response.read(1), response.headers[COST]) == (start, None)
+
+
+def test_padding_is_passed_on_within_the_default_timeout_of_httpx():
+    assert httpx2.Client(verify=NO_ROOTS).timeout.read / 2 >= relay.KEEP_ALIVE_SECONDS
 
 
 async def make_calls(team, count):
