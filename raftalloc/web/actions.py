@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, reservations_pb2, throttle_pb2
 from raftalloc.errors import InvalidRequest
-from raftalloc.web import drains, quota_editor, workflow_ending
+from raftalloc.web import drains, endings, quota_editor, workflow_ending
 from raftalloc.web.queries import rpc
 
 if TYPE_CHECKING:
@@ -20,6 +20,7 @@ _ACTIONS: Final[dict[str, Handler]] = {
     "drain": drains.drain,
     "end_workflow": workflow_ending.end_workflow,
     "cancel": rpc(lambda client: client.allocator.cancel, allocator_pb2.CancelRequest),
+    "preview_terminate": endings.preview_terminate,
     "terminate": rpc(lambda client: client.allocator.terminate, allocator_pb2.TerminateRequest),
     "prioritize": rpc(lambda client: client.queue.prioritize, queue_pb2.PrioritizeRequest),
     "cancel_reservation": rpc(

@@ -18,6 +18,7 @@ from raftalloc.values.text import quote, tidy
 from raftalloc.values.times import DAYS_FROM_TODAY, is_bare_date, is_relative_time, to_epoch_ms
 from raftalloc.values.zones import parse_zone
 from raftalloc.web.arguments import require_unit, take_duration, take_text
+from raftalloc.web.endings import find_drain_ending
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -45,11 +46,14 @@ class _Plan(NamedTuple):
     request: fleet_pb2.DrainRequest
     preview: dict[str, object]
     allocations_count: int
+    deadline: _Time
 
 
 async def preview_drain(client: Client, arguments: Arguments) -> dict[str, object]:
-    """Return what the typed times stand for, and what they would replace."""
-    return (await _plan(client, arguments)).preview
+    """Return what the typed times stand for, what they would replace, and when the work would end."""
+    plan = await _plan(client, arguments)
+    ending = await find_drain_ending(client, plan.request, plan.deadline.describe())
+    return {"plan": plan.preview, "ending": ending}
 
 
 async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
@@ -57,7 +61,7 @@ async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
 
     The result has the preview, the instants that apply, and what became of the allocations.
     """
-    request, preview, count_before = await _plan(client, arguments)
+    request, preview, count_before, _ = await _plan(client, arguments)
     if arguments.get("previewed") != preview:
         raise Rejected(
             "PREVIEW_CHANGED",
@@ -72,6 +76,7 @@ async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
         **to_json(response),
         **preview,
         "deadline_ms": request.deadline_ms,
+        "ends_ms": response.ends_ms,
         "start_ms": request.start_ms,
         "ended_count": max(count_before - response.moving_count - response.staying_count, 0),
     }
@@ -104,7 +109,7 @@ async def _plan(client: Client, arguments: Arguments) -> _Plan:
             {"start_ms": each.start_ms, "end_ms": each.end_ms} for each in replaced.windows
         ],
     }
-    return _Plan(request, preview, node.allocations_count if node else 0)
+    return _Plan(request, preview, node.allocations_count if node else 0, deadline)
 
 
 def _parse_time(typed: str, field: str, zone: str, now_ms: int) -> _Time:

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2, fleet_pb2
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.api.v1 import admin_pb2, fleet_pb2, simulation_pb2
+from raftalloc.errors import InvalidRequest, Overloaded, Rejected
 from raftalloc.web import actions
 
 MINUTE_MS = 60_000
@@ -28,7 +28,8 @@ class Dialog:
         self.client.fleet.list_nodes.return_value = fleet_pb2.ListNodesResponse()
         self.node = self.client.fleet.list_nodes.return_value.nodes.add()
         self.client.fleet.drain.return_value = fleet_pb2.NodeChangeResponse()
-        self.preview = self._run("preview_drain")
+        self.client.simulation.what_if.return_value = simulation_pb2.WhatIfResponse(outcomes=[{}])
+        self.preview = self._run("preview_drain")["plan"]
 
     def confirm(self, after_ms=0):
         """Return the request that the cluster gets."""
@@ -119,3 +120,10 @@ def test_allocations_without_time_to_move_count_as_ended(deadline, counts):
     dialog.client.fleet.drain.return_value = response
     result = dialog._run("drain", previewed=dialog.preview)
     assert [int(result[f"{each}_count"]) for each in ("moving", "staying", "ended")] == counts
+
+
+def test_busy_simulator_does_not_prevent_a_drain():
+    dialog = Dialog(deadline="30m")
+    dialog.client.simulation.what_if.side_effect = Overloaded("too many callers")
+    assert dialog._run("preview_drain") == {"plan": dialog.preview, "ending": None}
+    assert dialog.confirm().deadline_ms == NOW_MS + 30 * MINUTE_MS

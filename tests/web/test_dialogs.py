@@ -173,3 +173,37 @@ def test_times_in_messages_are_converted_except_in_names_and_commands(site):
 def test_reports_name_the_zone(site, path):
     site.submit("speech_2")
     expect(site.visit(path).locator(".summary")).to_contain_text(ZONE)
+
+
+@pytest.mark.parametrize("user", ["page", "tenant"])
+@pytest.mark.parametrize("cause", ["duration", "notice"])
+def test_end_names_the_earlier_time_that_stands(site, user, cause):
+    page, kind = getattr(site, user), f"disk.{user}-{cause}"
+    allocator = site.manager.client.allocator
+    site.run(site.manager.register_node(kind, {kind: 1}))
+    minutes = 20 if cause == "duration" else 60
+    subject = site.submit("vision_late", resources={kind: 1024}, duration_ms=minutes * 60_000)
+
+    def read():
+        return site.run(allocator.get(allocator_pb2.GetRequest(id=subject))).allocation
+
+    def terminate(reason, grace_ms):
+        request = allocator_pb2.TerminateRequest(
+            allocation_id=subject, reason=reason, grace_ms=grace_ms
+        )
+        site.run(allocator.terminate(request))
+
+    if cause == "notice":
+        terminate("first", 20 * 60_000)
+    show = "ms => import('/static/format.js').then(format => format.time(ms))"
+    ending = f"ends by {page.evaluate(show, read().preempt_ms or read().ends_ms)}"
+    site.visit("allocation", page, id=subject).get_by_role("button", name="End").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Grace period").select_option("30 minutes")
+    dialog.get_by_label("Reason").fill("second")
+    expect(dialog.locator(".effect")).to_contain_text(ending)
+    dialog.get_by_role("button", name="End allocation").click()
+    expect(page.locator("#toast")).to_contain_text(ending)
+    assert read().termination_reason == "second"
+    terminate("last", 0)
+    assert read().termination_reason == "last"

@@ -161,3 +161,22 @@ def test_tenant_that_only_sees_the_pool_cannot_drain(site, node):
         button = main.get_by_role("button", name=name)
         expect(button).to_have_attribute("title", re.compile("Not allowed"))
         expect(button).to_be_disabled()
+
+
+@pytest.mark.parametrize("deadline", ["2099-03-03 08:00", ""])
+def test_drain_names_the_maintenance_that_ends_the_work_first(site, page, node, deadline):
+    site.run(site.manager.drain(node, start_time="2099-03-01T16:00:00Z", duration="4h"))
+    dialog = open_dialog(site, node, "Drain")
+    dialog.get_by_label("Deadline").fill(deadline)
+    ending = "remain end at Mar 1, 2099, 08:00:00 PST"
+    expect(dialog.locator(".effect")).to_contain_text(ending)
+    expect(dialog.locator(".effect")).to_contain_text("Maintenance is booked")
+    site.confirm("Drain", ending)
+
+
+def test_maintenance_names_the_drain_that_ends_the_work_first(site, page, node):
+    site.run(site.manager.drain(node, deadline="2099-03-01T16:00:00Z"))
+    dialog = open_dialog(site, node, "Maintenance")
+    dialog.get_by_label("Start").fill("2099-03-05T08:00")
+    dialog.get_by_label("Duration").fill("4h")
+    expect(dialog.locator(".effect")).to_contain_text("remain end at Mar 1, 2099, 08:00:00 PST")

@@ -1269,19 +1269,25 @@ class TerminateResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    ENDS_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     deadline_ms: _builtins.int
     """The deadline of the allocation's notice, or 0 if the subject has ended."""
+    ends_ms: _builtins.int
+    """When the allocation ends: at `deadline_ms`, unless its duration, a drain or maintenance ends it
+    sooner. 0 if the subject has ended.
+    """
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         deadline_ms: _builtins.int = ...,
+        ends_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_ms", b"deadline_ms", "ends_ms", b"ends_ms", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

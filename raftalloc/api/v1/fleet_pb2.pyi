@@ -1268,6 +1268,7 @@ class NodeChangeResponse(_message.Message):
     STAYING_COUNT_FIELD_NUMBER: _builtins.int
     RESERVATION_ID_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    ENDS_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the decision."""
     moving_count: _builtins.int
@@ -1279,6 +1280,10 @@ class NodeChangeResponse(_message.Message):
     """For Drain, the number of allocations on the node that have no replacement."""
     reservation_id: _builtins.int
     """For Drain with a duration, the ID of the maintenance window."""
+    ends_ms: _builtins.int
+    """For Drain, when the work that remains is ended, by this request or by an earlier deadline or
+    maintenance window. 0 if nothing ends it.
+    """
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For Uncordon, what still keeps work from the node or the GPU, or still uses the GPU."""
@@ -1291,10 +1296,11 @@ class NodeChangeResponse(_message.Message):
         staying_count: _builtins.int = ...,
         reservation_id: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        ends_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "moving_count", b"moving_count", "notes", b"notes", "reservation_id", b"reservation_id", "staying_count", b"staying_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends_ms", b"ends_ms", "index", b"index", "moving_count", b"moving_count", "notes", b"notes", "reservation_id", b"reservation_id", "staying_count", b"staying_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,6 +112,29 @@ class QuotaUsage(_message.Message):
         _WhichOneofArgType__limit_now: _TypeAlias = _typing.Literal["_limit_now", b"_limit_now"]  # noqa: Y015
         def WhichOneof(self, oneof_group: _WhichOneofArgType__limit_now) -> _WhichOneofReturnType__limit_now | None: ...
 
+    @_typing.final
+    class Models(_message.Message):
+        """The `Allowance.models` of one quota."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        QUOTA_FIELD_NUMBER: _builtins.int
+        MODELS_FIELD_NUMBER: _builtins.int
+        quota: _builtins.str
+        @_builtins.property
+        def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            quota: _builtins.str = ...,
+            models: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["models", b"models", "quota", b"quota"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     AGENT_TYPE_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     KINDS_FIELD_NUMBER: _builtins.int
@@ -132,6 +155,7 @@ class QuotaUsage(_message.Message):
     WORKFLOW_BUDGETS_FIELD_NUMBER: _builtins.int
     WORKFLOWS_COUNT_FIELD_NUMBER: _builtins.int
     BUDGETS_ABOVE_FIELD_NUMBER: _builtins.int
+    MODELS_ABOVE_FIELD_NUMBER: _builtins.int
     agent_type: _builtins.str
     """The name of the quota."""
     parent: _builtins.str
@@ -193,6 +217,10 @@ class QuotaUsage(_message.Message):
     def budgets_above(self) -> _containers.RepeatedCompositeFieldContainer[Global___BudgetUsage]:
         """With `with_commitments`, the budgets of the quotas above, nearest first. They bind this one too."""
 
+    @_builtins.property
+    def models_above(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage.Models]:
+        """With `with_commitments`, the lists of the quotas above, nearest first. A model must be on all."""
+
     def __init__(
         self,
         *,
@@ -216,10 +244,11 @@ class QuotaUsage(_message.Message):
         workflow_budgets: _abc.Iterable[Global___BudgetUsage] | None = ...,
         workflows_count: _builtins.int = ...,
         budgets_above: _abc.Iterable[Global___BudgetUsage] | None = ...,
+        models_above: _abc.Iterable[Global___QuotaUsage.Models] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "allowance", b"allowance", "fair_share_factor_millionths", b"fair_share_factor_millionths", "weight_now", b"weight_now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "adjusted", b"adjusted", "agent_type", b"agent_type", "allocations_count", b"allocations_count", "allowance", b"allowance", "budgets", b"budgets", "budgets_above", b"budgets_above", "burst_left_ms", b"burst_left_ms", "burst_until_ms", b"burst_until_ms", "delegations", b"delegations", "fair_share_factor_millionths", b"fair_share_factor_millionths", "implicit", b"implicit", "kinds", b"kinds", "overrun_ms", b"overrun_ms", "parent", b"parent", "share_millionths", b"share_millionths", "version", b"version", "weight", b"weight", "weight_now", b"weight_now", "workflow_budgets", b"workflow_budgets", "workflows_count", b"workflows_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths", "_weight_now", b"_weight_now", "adjusted", b"adjusted", "agent_type", b"agent_type", "allocations_count", b"allocations_count", "allowance", b"allowance", "budgets", b"budgets", "budgets_above", b"budgets_above", "burst_left_ms", b"burst_left_ms", "burst_until_ms", b"burst_until_ms", "delegations", b"delegations", "fair_share_factor_millionths", b"fair_share_factor_millionths", "implicit", b"implicit", "kinds", b"kinds", "models_above", b"models_above", "overrun_ms", b"overrun_ms", "parent", b"parent", "share_millionths", b"share_millionths", "version", b"version", "weight", b"weight", "weight_now", b"weight_now", "workflow_budgets", b"workflow_budgets", "workflows_count", b"workflows_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__fair_share_factor_millionths: _TypeAlias = _typing.Literal["fair_share_factor_millionths"]  # noqa: Y015
     _WhichOneofArgType__fair_share_factor_millionths: _TypeAlias = _typing.Literal["_fair_share_factor_millionths", b"_fair_share_factor_millionths"]  # noqa: Y015
@@ -1162,8 +1191,9 @@ class ApplyQuotasResponse(_message.Message):
     """The log index of the decision."""
     @_builtins.property
     def budget_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The budgets that the change has overcommitted, and the spending that it has forgotten, as far as
-        the caller may see them. Empty in the response to a retry.
+        """The budgets that the change has overcommitted, the spending that it has forgotten, and the quotas
+        that it has left without a model, as far as the caller may see them. Empty in the response to a
+        retry.
         """
 
     def __init__(
@@ -1540,7 +1570,7 @@ class GetQuotaUsageRequest(_message.Message):
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
     with_commitments: _builtins.bool
-    """Whether to include `budgets_above`, and the `holders` of each budget."""
+    """Whether to include `budgets_above`, `models_above`, and the `holders` of each budget."""
     def __init__(
         self,
         *,

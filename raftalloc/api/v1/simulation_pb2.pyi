@@ -277,6 +277,9 @@ class WhatIfOutcome(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     EVENTS_COUNT_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
+    TERMINATED_FIELD_NUMBER: _builtins.int
+    DRAINED_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
     subject: _builtins.int
     """The ID of the object created or changed, if any."""
     at_ms: _builtins.int
@@ -303,6 +306,18 @@ class WhatIfOutcome(_message.Message):
     def moved(self) -> _pools_pb2.MoveNodesResponse:
         """The result of a `move_nodes` step."""
 
+    @_builtins.property
+    def terminated(self) -> _allocator_pb2.TerminateResponse:
+        """The result of a `terminate` step."""
+
+    @_builtins.property
+    def drained(self) -> _fleet_pb2.NodeChangeResponse:
+        """The result of a `drain` step."""
+
+    @_builtins.property
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_quotas_pb2.QuotaUsage]:
+        """After an `apply_quotas` step, those of its quotas that have a budget."""
+
     def __init__(
         self,
         *,
@@ -314,10 +329,13 @@ class WhatIfOutcome(_message.Message):
         events: _abc.Iterable[_events_pb2.Event] | None = ...,
         events_count: _builtins.int = ...,
         moved: _pools_pb2.MoveNodesResponse | None = ...,
+        terminated: _allocator_pb2.TerminateResponse | None = ...,
+        drained: _fleet_pb2.NodeChangeResponse | None = ...,
+        quotas: _abc.Iterable[_quotas_pb2.QuotaUsage] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "moved", b"moved", "rejected", b"rejected", "why", b"why"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "drained", b"drained", "moved", b"moved", "rejected", b"rejected", "terminated", b"terminated", "why", b"why"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "at_ms", b"at_ms", "events", b"events", "events_count", b"events_count", "moved", b"moved", "rejected", b"rejected", "subject", b"subject", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "at_ms", b"at_ms", "drained", b"drained", "events", b"events", "events_count", b"events_count", "moved", b"moved", "quotas", b"quotas", "rejected", b"rejected", "subject", b"subject", "terminated", b"terminated", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

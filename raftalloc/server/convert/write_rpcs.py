@@ -24,6 +24,7 @@ from raftalloc.api.v1 import (
 from raftalloc.core.model import commands
 from raftalloc.core.query import views
 from raftalloc.core.query.card_cordons import notes_after_uncordon
+from raftalloc.core.query.outages import allocation_end_ms, clearing_ms
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import (
@@ -67,12 +68,15 @@ def _cancel_response(
     return allocator_pb2.CancelResponse(index=outcome.index, cancelled_count=outcome.count)
 
 
-def _terminate_response(
+def terminate_response(
     request: allocator_pb2.TerminateRequest, outcome: Outcome, state: State
 ) -> allocator_pb2.TerminateResponse:
     row = -1 if request.pending_only else state.allocations.row(request.allocation_id)
-    deadline_ms = state.allocations.get(row, "preempt_ms") if row >= 0 else 0
-    return allocator_pb2.TerminateResponse(index=outcome.index, deadline_ms=deadline_ms)
+    response = allocator_pb2.TerminateResponse(index=outcome.index)
+    if row >= 0:
+        response.deadline_ms = state.allocations.get(row, "preempt_ms")
+        response.ends_ms = allocation_end_ms(state, row)
+    return response
 
 
 def _card(request: fleet_pb2.CordonRequest | fleet_pb2.UncordonRequest) -> str:
@@ -100,7 +104,7 @@ def _uncordon_response(
     return fleet_pb2.NodeChangeResponse(index=outcome.index, moving_count=moving, notes=notes)
 
 
-def _drain_response(
+def drain_response(
     request: fleet_pb2.DrainRequest, outcome: Outcome, state: State
 ) -> fleet_pb2.NodeChangeResponse:
     moving, staying = views.migration_counts(state, request.node_id)
@@ -109,6 +113,7 @@ def _drain_response(
         moving_count=moving,
         staying_count=staying,
         reservation_id=outcome.subject,
+        ends_ms=clearing_ms(state, request.node_id),
     )
 
 
@@ -156,7 +161,7 @@ def _set_queue_response(
 
 # Not annotated, so that mypy checks each row's functions against its own request type.
 _ROWS: Final = (
-    WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate, _terminate_response),
+    WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate, terminate_response),
     WriteRpc(allocator_pb2.RebindRequest, node_assignments.parse_rebind),
     WriteRpc(
         allocator_pb2.ReplaceVictimsRequest,
@@ -178,7 +183,7 @@ _ROWS: Final = (
     WriteRpc(pools_pb2.ConfirmRemovalRequest, pools.parse_confirm_removal),
     WriteRpc(fleet_pb2.CordonRequest, _cordon),
     WriteRpc(fleet_pb2.UncordonRequest, _uncordon, _uncordon_response),
-    WriteRpc(fleet_pb2.DrainRequest, requests.parse_drain, _drain_response),
+    WriteRpc(fleet_pb2.DrainRequest, requests.parse_drain, drain_response),
     WriteRpc(fleet_pb2.RemoveNodeRequest, _remove_node),
     WriteRpc(quotas_pb2.SetQuotaRequest, requests.parse_set_quota, _set_quota_response),
     WriteRpc(quotas_pb2.ApplyQuotasRequest, quotas.parse_apply_quotas, _apply_quotas_response),

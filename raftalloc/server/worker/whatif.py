@@ -25,7 +25,9 @@ from raftalloc.server.convert import explain, responses, whatif
 from raftalloc.server.convert.costs import to_set_prices
 from raftalloc.server.convert.events import event_to_proto
 from raftalloc.server.convert.pools import move_nodes_response
+from raftalloc.server.convert.quotas import usage_to_proto
 from raftalloc.server.convert.responses import allocate_response
+from raftalloc.server.convert.write_rpcs import drain_response, terminate_response
 from raftalloc.server.edits.prices.context import edit_time_ms, has_usage
 from raftalloc.server.edits.prices.resolve import resolve_prices
 from raftalloc.server.status import rejection_to_proto
@@ -122,10 +124,8 @@ class _Simulation:
             check_simulated(self._call, self._fork.state, envelope.command)
             result = self._budgets.submit(row, envelope)
             message = self._command_outcome(envelope, result)
-            if name == "move_nodes" and result.outcome and not result.outcome.rejection:
-                message.moved.CopyFrom(
-                    move_nodes_response(step.move_nodes, result.outcome, self._fork.state)
-                )
+            if result.outcome and not result.outcome.rejection:
+                self._add_response(message, step, result.outcome)
             return message
         except InvalidRequest as error:
             raise InvalidRequest(f"{field}.{error.field}", error.problem, error.remedy) from error
@@ -134,6 +134,27 @@ class _Simulation:
         except TooMuch as error:
             remedy = "use a shorter advance, smaller requests or fewer steps"
             raise InvalidRequest(field, str(error), remedy) from error
+
+    def _add_response(
+        self,
+        message: simulation_pb2.WhatIfOutcome,
+        step: simulation_pb2.WhatIfStep,
+        outcome: records.Outcome,
+    ) -> None:
+        """Add the result of an accepted command, with the code that builds the real one."""
+        state = self._fork.state
+        match whatif.step_name(step):
+            case "move_nodes":
+                message.moved.CopyFrom(move_nodes_response(step.move_nodes, outcome, state))
+            case "terminate":
+                message.terminated.CopyFrom(terminate_response(step.terminate, outcome, state))
+            case "drain":
+                message.drained.CopyFrom(drain_response(step.drain, outcome, state))
+            case "apply_quotas":
+                for node in step.apply_quotas.nodes:
+                    is_wanted = node.allowance.budgets and self._call.scope.covers(state, node.name)
+                    if is_wanted and (quota := views.quota(state, node.name)):
+                        message.quotas.append(usage_to_proto(quota))
 
     def _edit_prices(self, request: analytics_pb2.EditPricesRequest) -> CommandEnvelope:
         """Merge a patch with the price list, as the leader would at the simulated time."""

@@ -190,8 +190,8 @@ class HistoryQueries:
                         case Withdrawn(request_id=found) if found == subject_id:
                             reason = item.event.reason
                             ended_ms = block.at_ms
-                        case Terminated():
-                            terminated = item.event
+                        case Terminated() if not (terminated and _is_of_allocation(terminated)):
+                            terminated = item.event  # The holder was given the latest reason.
                         case Prioritized(request_id=found) if found == subject_id:
                             priority = priority or item.event.priority
                         case Migrating() | Stayed() if item.event.allocation_id == subject_id:
@@ -239,3 +239,8 @@ def _with_final_values(
     if renewed is not None:
         granted = replace(granted, expires_ms=renewed.expires_ms, ends_ms=renewed.ends_ms)
     return granted
+
+
+def _is_of_allocation(event: Terminated) -> bool:
+    """Return False if the event may be that of the pending members, which share the ID."""
+    return bool(event.node_id or event.deadline_ms)

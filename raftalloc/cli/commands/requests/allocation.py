@@ -438,8 +438,8 @@ def terminate(
     )
     response = connection.call(lambda client: client.allocator.terminate(request))
     outcome = "is terminated"
-    if response.deadline_ms:
-        outcome = f"has a notice, and ends by {output.format_second(response.deadline_ms)}"
+    if response.ends_ms:
+        outcome = f"has a notice, and ends by {output.format_second(response.ends_ms)}"
     note = f"index {response.index}"
     connection.show(response, lambda: output.print_line(f"{allocation_id} {outcome}", note=note))
 

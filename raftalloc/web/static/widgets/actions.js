@@ -39,7 +39,9 @@ const ownerFacts = ({ principal, agent_type, agent_id, workflow_id }) => [
 ];
 
 // A previewed time has a fixed `at_ms`, or a `delay_ms` that counts from the confirmation.
-const DRAIN_PREVIEW = { action: "preview_drain", expiry: ({ deadline, start }) => (deadline ?? start)?.at_ms ?? Infinity };
+const drainPreview = (...fields) => ({ action: "preview_drain", fields, expiry: ({ plan }) => (plan.deadline ?? plan.start)?.at_ms ?? Infinity });
+const END_PREVIEW = { action: "preview_terminate", fields: ["grace_ms"], expiry: () => Infinity };
+const UNSIMULATED = "The cluster cannot tell now when the work would end. The result will say.";
 
 /** Names the deadline and the maintenance windows that a drain replaces. */
 function replaced({ deadline, replaced_deadline_ms, replaced_windows }) {
@@ -48,26 +50,35 @@ function replaced({ deadline, replaced_deadline_ms, replaced_windows }) {
   return earlier + windows.join("");
 }
 
-function drainEnding(deadline) {
-  if (!deadline) return "There is no deadline, so no allocation is ended.";
-  if (deadline.at_ms) return `Allocations that remain end at ${instant(deadline.at_ms)}.`;
-  if (!deadline.delay_ms) return "Its allocations end as soon as you confirm, without time to move.";
-  return `Allocations that remain end ${duration(deadline.delay_ms)} after you confirm, at about ${time(Date.now() + deadline.delay_ms)}.`;
+function drainEnding(ending) {
+  if (!ending) return UNSIMULATED;
+  if (ending.at_ms) return `Allocations that remain end at ${instant(ending.at_ms)}.`;
+  if (ending.delay_ms) return `Allocations that remain end ${duration(ending.delay_ms)} after you confirm, at about ${time(Date.now() + ending.delay_ms)}.`;
+  return ending.delay_ms === 0 ? "Its allocations end as soon as you confirm, without time to move." : "There is no deadline, so no allocation is ended.";
+}
+
+function drainEffect({ plan, ending }) {
+  const isOverruled = ending?.at_ms && ending.at_ms !== plan.deadline?.at_ms;
+  return [h("strong", drainEnding(ending)), isOverruled ? `Maintenance is booked for this node${plan.deadline ? " before the deadline" : ""}.` : "", replaced(plan)];
+}
+
+function endEffect({ ending }) {
+  if (!ending) return h("strong", UNSIMULATED);
+  if (ending.at_ms) return [h("strong", `Its holder gets a notice, and it ends by ${instant(ending.at_ms)}.`), "It is already due to end then, and a grace period does not postpone that."];
+  return ending.delay_ms ? h("strong", `Its holder gets a notice, and it ends by ${instant(Date.now() + ending.delay_ms)}.`) : atOnce("It ends");
 }
 
 function drainResult(node_id, result) {
-  const { moving_count, staying_count, ended_count, deadline_ms } = result;
+  const { moving_count, staying_count, ended_count, ends_ms } = result;
   const counts = `${number(moving_count)} moving, ${number(staying_count)} staying, ${number(ended_count)} ended`;
-  const ending = deadline_ms && moving_count + staying_count ? ` Allocations that remain end at ${time(deadline_ms)}.` : "";
+  const ending = ends_ms && moving_count + staying_count ? ` Allocations that remain end at ${time(ends_ms)}.` : "";
   return `${node_id} is draining: ${counts}.${ending}${replaced(result)}`;
 }
 
-function maintenanceEffect(drain, graceMs) {
+function maintenanceEffect({ plan: drain, ending }) {
   const startMs = drain.start?.at_ms ?? Date.now();
-  // Even a window that starts sooner leaves them the grace period.
-  const ending = `Allocations that remain end at ${instant(Math.max(startMs, Date.now() + graceMs))}.`;
   const span = drain.start ? `lasts from ${time(startMs)} to ${time(startMs + drain.duration_ms)}` : `starts when you confirm, and lasts ${duration(drain.duration_ms)}`;
-  return [h("strong", ending), `The window ${span}.`, replaced(drain)];
+  return [h("strong", drainEnding(ending)), `The window ${span}.`, replaced(drain)];
 }
 
 const gracePeriod = () => query("queue_settings").data?.settings.grace_ms ?? 0;
@@ -110,7 +121,6 @@ export function cardActions(node, gpu, { cordoned, withheld, process }) {
 export function nodeActions(node) {
   const { node_id } = node;
   const reason = obstacle("manage_nodes", { pool: node.attributes.pool ?? "" });
-  const graceMs = gracePeriod();
   const isStopped = node.state === "CORDONED" || node.state === "DRAINING";
   return [
     isStopped
@@ -144,8 +154,8 @@ export function nodeActions(node) {
       danger: true,
       action: "drain",
       args: { node_id, zone: ZONE },
-      preview: DRAIN_PREVIEW,
-      effect: (drain) => [h("strong", drainEnding(drain.deadline)), replaced(drain)],
+      preview: drainPreview("deadline"),
+      effect: drainEffect,
       done: (result) => drainResult(node_id, result),
     }),
     confirmButton("Maintenance", reason, {
@@ -158,8 +168,8 @@ export function nodeActions(node) {
       verb: "Schedule",
       action: "drain",
       args: { node_id, zone: ZONE },
-      preview: DRAIN_PREVIEW,
-      effect: (drain) => maintenanceEffect(drain, graceMs),
+      preview: drainPreview("start", "duration"),
+      effect: maintenanceEffect,
       done: (result) => `Maintenance of ${node_id} from ${result.start_ms ? time(result.start_ms) : "now"} is booked as reservation ${result.reservation_id}.${replaced(result)}`,
     }),
   ];
@@ -176,12 +186,13 @@ export function allocationAction(allocation) {
     return confirmButton("End", asOperator(), {
       title: `End allocation ${id}?`,
       body: [holding, h("p", "Its resources are freed, and its holder loses them."), reasonField, graceField],
-      effect: ({ grace_ms }) => (Number(grace_ms) ? h("strong", `Its holder gets a notice, and it ends by ${instant(Date.now() + Number(grace_ms))}.`) : atOnce("It ends")),
+      preview: END_PREVIEW,
+      effect: endEffect,
       verb: "End allocation",
       danger: true,
       action: "terminate",
       args: { allocation_id: id },
-      done: ({ deadline_ms }) => `Allocation ${id} ${deadline_ms ? `ends by ${time(deadline_ms)}` : "has ended"}.`,
+      done: ({ ends_ms }) => `Allocation ${id} ${ends_ms ? `ends by ${time(ends_ms)}` : "has ended"}.`,
     });
   }
   const isOwn = query("identity").data?.principal === allocation.principal;

@@ -62,13 +62,13 @@ export async function perform(action, args, describe) {
  * Asks for confirmation, then sends `args` and the values of the fields in `body`.
  *
  * `effect` says, given those values, what will happen and when, and is redrawn as time passes. With `preview`, the server
- * first resolves the fields: `preview.action` answers, and `effect` shows the answer until the time `preview.expiry(answer)`.
- * The answer is sent along as `previewed`, so that the server can refuse to do anything else.
+ * first resolves the `preview.fields`: `preview.action` answers, and `effect` shows the answer until the time `preview.expiry(answer)`.
+ * Its `plan`, if any, is sent along as `previewed`, so that the server can refuse to do anything else.
  */
 export function confirmAction({ title, body, verb, action, args, done, effect, preview, danger = false }) {
   const draw = openDialog(title);
   const opening = openings;
-  let [isBusy, error, resolved, edits] = [false, null, null, 0];
+  let [isBusy, error, resolved, edits, asking] = [false, null, null, 0, null];
   const isOpen = () => dialog.open && opening === openings;
   const isReady = () => !isBusy && (!preview || Boolean(resolved));
 
@@ -77,8 +77,12 @@ export function confirmAction({ title, body, verb, action, args, done, effect, p
     const form = dialog.querySelector("form");
     [resolved, error] = [null, failure];
     show();
-    if (!form.checkValidity()) return;
-    const reply = await call(`action/${preview.action}`, { ...args, ...formValues(form) });
+    await asking; // A simulation is too costly to run for each key that is pressed.
+    if (edit !== edits || !isOpen()) return;
+    const inputs = preview.fields.map((name) => form.elements[name]);
+    if (!inputs.every((input) => input.checkValidity())) return;
+    asking = call(`action/${preview.action}`, { ...args, ...Object.fromEntries(inputs.map(({ name, value }) => [name, value])) });
+    const reply = await asking;
     if (edit !== edits) return;
     [resolved, error] = [reply.data, reply.error ?? failure];
     show();
@@ -88,7 +92,7 @@ export function confirmAction({ title, body, verb, action, args, done, effect, p
     if (!isReady()) return;
     [isBusy, error] = [true, null];
     show();
-    error = await perform(action, { ...args, ...values, ...(preview && { previewed: resolved }) }, done);
+    error = await perform(action, { ...args, ...values, ...(resolved?.plan && { previewed: resolved.plan }) }, done);
     isBusy = false;
     if (error && preview && isOpen()) resolve(error);
     else show();
@@ -100,7 +104,7 @@ export function confirmAction({ title, body, verb, action, args, done, effect, p
     const inputs = preview ? resolved : form ? formValues(form) : {};
     const expected = effect && inputs && effect(inputs);
     const outcome = expected && h("div.verdict.warn.effect", expected);
-    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview ? () => resolve() : effect && show);
+    draw([body, outcome, error && problem(error)], [closeButton("Go back"), confirm], submit, preview ? ({ target }) => preview.fields.includes(target.name) && resolve() : effect && show);
   };
 
   show();
