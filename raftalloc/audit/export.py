@@ -97,6 +97,7 @@ def describe_filter(wanted: RecordFilter) -> Body:
         "kinds": sorted(wanted.kinds),
         "name": wanted.name,
         **({"name_contains": wanted.name_contains} if wanted.name_contains else {}),
+        **({"principal_contains": wanted.principal_contains} if wanted.principal_contains else {}),
         **({"excluded_events": sorted(wanted.excluded_events)} if wanted.excluded_events else {}),
     }
 

@@ -75,6 +75,7 @@ class RecordFilter:
     name: str = ""
     excluded_events: frozenset[str] = frozenset()
     name_contains: str = ""
+    principal_contains: str = ""
 
     @classmethod
     def from_message(cls, message: audit_pb2.AuditFilter) -> RecordFilter:
@@ -88,6 +89,7 @@ class RecordFilter:
             message.name,
             frozenset(message.excluded_events),
             message.name_contains,
+            message.principal_contains,
         )
 
     @cached_property
@@ -108,6 +110,11 @@ class RecordFilter:
         """Return whether a time is in the range."""
         return self.since_ms <= at_ms and not 0 < self.until_ms <= at_ms
 
+    def covers_principal(self, principal: str) -> bool:
+        """Return whether the changes of a principal match."""
+        has_part = self.principal_contains.lower() in principal.lower()
+        return has_part and self.principal in ("", principal)
+
     def covers_names(self, names: Sequence[str]) -> bool:
         """Return whether an object that has these names matches."""
         part = self.name_contains.lower()
@@ -123,7 +130,11 @@ class RecordFilter:
             needle = b"" if text == _DEFAULT_PRINCIPAL else text.encode()
             if needle not in block.events and needle not in block.entry:
                 return False
-        for part in self.name_contains.lower().split("/"):
+        parts = self.name_contains.lower().split("/")
+        actor = self.principal_contains.lower()
+        if actor not in SYSTEM_PRINCIPAL.lower() and actor not in _DEFAULT_PRINCIPAL.lower():
+            parts.append(actor)
+        for part in parts:
             # Bytes have a lower case only for ASCII.
             if part and part.isascii() and not part.isdecimal():
                 needle = part.encode()
@@ -156,7 +167,7 @@ def block_records(
     for sequence, event, cause in selected:
         principal, action = commands.actor(event, cause)
         kind, outcome = _classify(event, has_previous=sequence in previous)
-        if kind not in wanted.kinds or wanted.principal not in ("", principal):
+        if kind not in wanted.kinds or not wanted.covers_principal(principal):
             yield None
             continue
         is_by_request = isinstance(event, Refused) or (
@@ -255,8 +266,8 @@ def _select_columns(
     if catalog.ROUTINE not in wanted.kinds:
         has_previous = np.isin(np.arange(len(mask)), list(events.previous))
         mask &= has_previous | (type_ids != EVENTS.type_ids[Renewed])
-    if wanted.principal:
-        is_actor = [principal == wanted.principal for principal, _ in commands.actors]
+    if wanted.principal or wanted.principal_contains:
+        is_actor = [wanted.covers_principal(principal) for principal, _ in commands.actors]
         mask &= np.array([*is_actor, True])[events.causes]  # SETTLED selects the last item.
     positions = np.flatnonzero(mask)
     if start is not None:

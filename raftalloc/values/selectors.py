@@ -27,6 +27,9 @@ _SET: Final = re.compile(r"([^=!<>()]+?)\s(in|not ?in)\s*\(([^()]*)\)", re.IGNOR
 _BINARY: Final = re.compile(r"([^=!<>]+)(==|!=|>=|<=|=|>|<)(?![=<>])(.*)", re.DOTALL)
 _UNARY: Final = re.compile(r"(!?)([^=!<>]+)")
 _INCOMPLETE_SET: Final = re.compile(r"\s(not)?in\b", re.IGNORECASE)
+_SPACE_BETWEEN_CONDITIONS: Final = re.compile(
+    r"(?<=[^ ,=!<>]) (?!not )(?=![\w./-]|[\w./-]{1,256}(?: ?(?:!?=|[<>])| (?:not ?)?in ?\())"
+)
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _HINT: Final = (
     "use key=a,b  key!=a,b  key in (a,b)  key>3  key<=8.6  key (present) or !key (absent)"
@@ -39,6 +42,11 @@ class Requirement(NamedTuple):
     key: str
     operator: str
     values: list[str]
+
+
+def separate_conditions(text: str) -> str:
+    """Put commas between conditions that were typed as on a command line, like `zone=eu role=batch`."""
+    return _SPACE_BETWEEN_CONDITIONS.sub(",", " ".join(text.split()))
 
 
 def parse_selector(text: str, *, field: str) -> list[Requirement]:

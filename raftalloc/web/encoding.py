@@ -3,17 +3,28 @@
 import csv
 import io
 import json
-from typing import TYPE_CHECKING
+import re
+from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import Message
 
 from raftalloc.api.json_form import to_json
-from raftalloc.errors import OutcomeUnknown, Overloaded, ReplicaFailed, Unavailable, error_fields
+from raftalloc.errors import (
+    Forbidden,
+    OutcomeUnknown,
+    Overloaded,
+    ReplicaFailed,
+    Unauthenticated,
+    Unavailable,
+    error_fields,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.errors import RaftallocError
+
+_REPLICA_ADDRESS: Final = re.compile(r"^\S+:[0-9]+: ")
 
 
 def encode(value: object) -> bytes:
@@ -34,6 +45,8 @@ def describe_error(error: RaftallocError, *, is_change: bool) -> dict[str, objec
     The client's text for an outage names methods and attempts, so a plain one replaces it.
     """
     fields = error_fields(error)
+    if isinstance(error, Unauthenticated | Forbidden):
+        fields["message"] = _REPLICA_ADDRESS.sub("", str(fields["message"]))
     if not isinstance(error, Unavailable | OutcomeUnknown | ReplicaFailed):
         return {**fields, "transient": False}
     message = "the cluster does not respond"

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.handles.budget_names import check_budget_names
-from raftalloc.client.model.budgets import Budget, budget_key, find_caps, format_budgets
+from raftalloc.client.model.budgets import (
+    Budget,
+    budget_key,
+    find_caps,
+    format_budgets,
+    split_budgets,
+)
 from raftalloc.client.model.model_lists import ANY, format_models
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
@@ -204,7 +210,7 @@ def _parse_form(changes: dict[str, str]) -> dict[str, Any]:
         elif key.endswith(
             "budgets"
         ):  # The field shows all of a kind's budgets, so it names them all.
-            tables.setdefault(key, {})[kind] = [NONE, *text.split()]
+            tables.setdefault(key, {})[kind] = [NONE, *split_budgets(text)]
         else:
             tables.setdefault(key, {})[kind] = text or None
     return scalars | tables

@@ -9,6 +9,7 @@ from raftalloc.client.model.placement import Terms
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.core.model.cluster.access import VIEW
 from raftalloc.errors import InvalidRequest, Rejected, Unavailable
+from raftalloc.values.selectors import separate_conditions
 from raftalloc.web.arguments import parse_message, take_duration, take_text, take_texts
 
 if TYPE_CHECKING:
@@ -134,7 +135,7 @@ async def try_request(client: Client, arguments: Arguments) -> allocator_pb2.Exp
     count = take_text(arguments, "count").strip() or "1"
     if not re.fullmatch(r"[0-9]{1,9}", count):
         raise InvalidRequest("count", f"{count!r:.40} is not a whole number", "use 1 to 10000")
-    constraints = take_text(arguments, "constraints").strip()
+    constraints = separate_conditions(take_text(arguments, "constraints"))
     models = take_text(arguments, "gpu_models").split(",")
     agent_type = take_text(arguments, "agent_type")
     pool = take_text(arguments, "pool")

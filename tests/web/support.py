@@ -84,9 +84,12 @@ class Site:
         expect(self.page.locator("#toast")).to_contain_text(result)
 
 
-@contextmanager
 def open_site(directory, executable, replicas=3):
-    cluster = LocalCluster.create(directory, replicas=replicas, any_ports=True)
+    return serve_site(LocalCluster.create(directory, replicas=replicas, any_ports=True), executable)
+
+
+@contextmanager
+def serve_site(cluster, executable):
     with running_in_background(asyncio.new_event_loop()) as loop:
         cluster.start()
         site = Site(cluster, loop)

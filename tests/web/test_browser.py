@@ -287,7 +287,7 @@ def test_node_actions_need_confirmation_and_the_time_control_shows_the_past(site
     expect(state).to_have_text("ready")
     main.get_by_role("button", name="Maintenance").click()
     site.confirm("Schedule", "is booked as reservation", Start="2099-01-09T08:00", Duration="4h")
-    main.get_by_role("link", name="for 4h").click()
+    site.visit("reservations")
     main.get_by_role("row", name="maintenance").get_by_role("button", name="Cancel").click()
     site.confirm("Cancel reservation", "is cancelled")
 

@@ -7,7 +7,7 @@ from typing import Final
 from zoneinfo import ZoneInfo
 
 from raftalloc import ResourceManager
-from raftalloc.api.v1 import fleet_pb2
+from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.runtime.system import SystemClock
 from tools.bench.aged.clock import ClockOffset
@@ -20,6 +20,7 @@ DAYS: Final = 45
 WORKFLOW: Final = "vendor-review"
 """A workflow of the last hour that has waited, run and called a model."""
 _SET_UP: Final = Path(__file__).with_name("company.yaml")
+_REPORT_SECONDS: Final = 600
 _CLOCK: Final = SystemClock()
 
 
@@ -29,15 +30,22 @@ async def create_company(directory: Path) -> tuple[LocalCluster, Counter[str]]:
         history = _History(past)
         past.start()
         await past.wait_leader()
+        await _wait_for_reports(past)  # This starts their worker, which then keeps up.
         await history.run()
     cluster = LocalCluster(directory, past.config)
     cluster.start()
     try:
         await cluster.wait_leader()
+        await _wait_for_reports(cluster)
     except BaseException:
         await cluster.stop()
         raise
     return cluster, history.work.counts
+
+
+async def _wait_for_reports(cluster: LocalCluster) -> None:
+    async with cluster.client(timeout=_REPORT_SECONDS) as client:
+        await client.events.history(events_pb2.HistoryRequest())
 
 
 class _History:
@@ -107,9 +115,12 @@ class _History:
         self._advance_to(self._end_ms - HOUR_MS)
         async with self._connect() as manager:
             await manager.set_quota("compliance", budgets={"cost": "60/day"})
-        for minutes in range(55, 0, -11):
+        for minutes in range(50, 0, -10):
             self._advance_to(self._end_ms - minutes * MINUTE_MS)
-            await work.submit(workload.AUDIT, WORKFLOW, (20 if minutes > 30 else 240) * MINUTE_MS)
+            for _ in range(5 if minutes == 50 else 1):  # The quota has room for four.
+                await work.submit(
+                    workload.AUDIT, WORKFLOW, (19 if minutes > 30 else 240) * MINUTE_MS
+                )
             await work.call(workload.REVIEW, WORKFLOW)
         for job in (*workload.JOBS, workload.PRETRAIN, *[workload.LOAD, workload.EMBED] * 3):
             await work.submit(job, f"{job.workflow}-today", round(job.hours) * HOUR_MS)

@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
-from random import Random
+from random import Random  # noqa: TID251 - it is seeded
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -48,8 +48,12 @@ class Caller:
     per_day: float
 
 
-PRETRAIN: Final = Job("trainer", "pretrain", {"gpu": 8, "cpu": 32, "memory": 256}, 12, 1.2, 0.9, "training", ("H100",))  # fmt: skip
-FINETUNE: Final = Job("trainer", "finetune", {"gpu": 2, "cpu": 8, "memory": 64}, 5, 8, 0.7, "training", ("A100",))  # fmt: skip
+PRETRAIN: Final = Job(
+    "trainer", "pretrain", {"gpu": 8, "cpu": 32, "memory": 256}, 12, 1.2, 0.9, "training", ("H100",)
+)
+FINETUNE: Final = Job(
+    "trainer", "finetune", {"gpu": 2, "cpu": 8, "memory": 64}, 5, 8, 0.7, "training", ("A100",)
+)
 EVALUATE: Final = Job("evaluator", "eval", {"gpu": 1, "cpu": 4, "memory": 16}, 2, 6, 0.3, "serving")
 EMBED: Final = Job("embedder", "index", {"gpu": 2, "cpu": 8, "memory": 32}, 4, 6, 0.6, "serving")
 SUPPORT: Final = Job("support_bot", "tickets", {"cpu": 4, "memory": 8}, 6, 6, 0.2, "batch")

@@ -26,7 +26,7 @@ from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options
 from raftalloc.api.v1 import types_pb2 as raftalloc_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/audit.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\x91\x01\n\x0b\x41uditFilter\x12\x10\n\x08since_ms\x18\x01 \x01(\x03\x12\x10\n\x08until_ms\x18\x02 \x01(\x03\x12\x11\n\tprincipal\x18\x03 \x01(\t\x12\r\n\x05kinds\x18\x04 \x03(\t\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x17\n\x0f\x65xcluded_events\x18\x06 \x03(\t\x12\x15\n\rname_contains\x18\x07 \x01(\t\"\xd8\x01\n\x0b\x41uditRecord\x12\r\n\x05index\x18\x01 \x01(\x03\x12\x10\n\x08sequence\x18\x02 \x01(\x05\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x03\x12\x11\n\tprincipal\x18\x04 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x05 \x01(\t\x12\r\n\x05\x65vent\x18\x06 \x01(\t\x12\x0c\n\x04kind\x18\x07 \x01(\t\x12\x0c\n\x04name\x18\x08 \x01(\t\x12\x0f\n\x07outcome\x18\t \x01(\t\x12\x0f\n\x07summary\x18\n \x01(\t\x12\x12\n\nvalue_json\x18\x0b \x01(\t\x12\x15\n\rprevious_json\x18\x0c \x01(\t\"z\n\x10\x41uditReadRequest\x12-\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.AuditFilter\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x14\n\x0cnewest_first\x18\x04 \x01(\x08\"\xfd\x01\n\x11\x41uditReadResponse\x12.\n\x07records\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.AuditRecord\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x10\n\x08has_more\x18\x03 \x01(\x08\x12\x18\n\x10\x63omplete_from_ms\x18\x04 \x01(\x03\x12\x1b\n\x13\x63omplete_from_index\x18\x05 \x01(\x03\x12\x12\n\nhead_index\x18\x06 \x01(\x03\x12\x10\n\x08warnings\x18\x07 \x03(\t\x12\r\n\x05stale\x18\x08 \x01(\x08\x12*\n\x04lost\x18Z \x03(\x0b\x32\x1c.raftalloc.api.v1.LostPeriod\"S\n\x12\x41uditExportRequest\x12-\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.AuditFilter\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"u\n\x13\x41uditExportResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x0f\n\x07records\x18\x03 \x01(\x05\x12\x0e\n\x06signed\x18\x04 \x01(\x08\x12\x10\n\x08warnings\x18\x05 \x03(\t\x12\r\n\x05stale\x18\x06 \x01(\x08\"#\n\x12\x41uditDigestRequest\x12\r\n\x05index\x18\x01 \x01(\x03\"z\n\x13\x41uditDigestResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x14\n\x0c\x63hain_digest\x18\x02 \x01(\t\x12\r\n\x05stale\x18\x03 \x01(\x08\x12*\n\x04lost\x18\x04 \x01(\x0b\x32\x1c.raftalloc.api.v1.LostPeriod2\xad\x02\n\x05\x41udit\x12[\n\x04Read\x12\".raftalloc.api.v1.AuditReadRequest\x1a#.raftalloc.api.v1.AuditReadResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x01\x12\x61\n\x06\x45xport\x12$.raftalloc.api.v1.AuditExportRequest\x1a%.raftalloc.api.v1.AuditExportResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x05\x12\x64\n\tGetDigest\x12$.raftalloc.api.v1.AuditDigestRequest\x1a%.raftalloc.api.v1.AuditDigestResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x01\x42\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/audit.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\xad\x01\n\x0b\x41uditFilter\x12\x10\n\x08since_ms\x18\x01 \x01(\x03\x12\x10\n\x08until_ms\x18\x02 \x01(\x03\x12\x11\n\tprincipal\x18\x03 \x01(\t\x12\r\n\x05kinds\x18\x04 \x03(\t\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x17\n\x0f\x65xcluded_events\x18\x06 \x03(\t\x12\x15\n\rname_contains\x18\x07 \x01(\t\x12\x1a\n\x12principal_contains\x18\x08 \x01(\t\"\xd8\x01\n\x0b\x41uditRecord\x12\r\n\x05index\x18\x01 \x01(\x03\x12\x10\n\x08sequence\x18\x02 \x01(\x05\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x03\x12\x11\n\tprincipal\x18\x04 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x05 \x01(\t\x12\r\n\x05\x65vent\x18\x06 \x01(\t\x12\x0c\n\x04kind\x18\x07 \x01(\t\x12\x0c\n\x04name\x18\x08 \x01(\t\x12\x0f\n\x07outcome\x18\t \x01(\t\x12\x0f\n\x07summary\x18\n \x01(\t\x12\x12\n\nvalue_json\x18\x0b \x01(\t\x12\x15\n\rprevious_json\x18\x0c \x01(\t\"z\n\x10\x41uditReadRequest\x12-\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.AuditFilter\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x14\n\x0cnewest_first\x18\x04 \x01(\x08\"\xfd\x01\n\x11\x41uditReadResponse\x12.\n\x07records\x18\x01 \x03(\x0b\x32\x1d.raftalloc.api.v1.AuditRecord\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x10\n\x08has_more\x18\x03 \x01(\x08\x12\x18\n\x10\x63omplete_from_ms\x18\x04 \x01(\x03\x12\x1b\n\x13\x63omplete_from_index\x18\x05 \x01(\x03\x12\x12\n\nhead_index\x18\x06 \x01(\x03\x12\x10\n\x08warnings\x18\x07 \x03(\t\x12\r\n\x05stale\x18\x08 \x01(\x08\x12*\n\x04lost\x18Z \x03(\x0b\x32\x1c.raftalloc.api.v1.LostPeriod\"S\n\x12\x41uditExportRequest\x12-\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1d.raftalloc.api.v1.AuditFilter\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\"u\n\x13\x41uditExportResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x0f\n\x07records\x18\x03 \x01(\x05\x12\x0e\n\x06signed\x18\x04 \x01(\x08\x12\x10\n\x08warnings\x18\x05 \x03(\t\x12\r\n\x05stale\x18\x06 \x01(\x08\"#\n\x12\x41uditDigestRequest\x12\r\n\x05index\x18\x01 \x01(\x03\"z\n\x13\x41uditDigestResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x14\n\x0c\x63hain_digest\x18\x02 \x01(\t\x12\r\n\x05stale\x18\x03 \x01(\x08\x12*\n\x04lost\x18\x04 \x01(\x0b\x32\x1c.raftalloc.api.v1.LostPeriod2\xad\x02\n\x05\x41udit\x12[\n\x04Read\x12\".raftalloc.api.v1.AuditReadRequest\x1a#.raftalloc.api.v1.AuditReadResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x01\x12\x61\n\x06\x45xport\x12$.raftalloc.api.v1.AuditExportRequest\x1a%.raftalloc.api.v1.AuditExportResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x05\x12\x64\n\tGetDigest\x12$.raftalloc.api.v1.AuditDigestRequest\x1a%.raftalloc.api.v1.AuditDigestResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x0f\x18\x01\x42\x1eZ\x1craftalloc/api/v1;raftallocv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,21 +41,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUDIT'].methods_by_name['GetDigest']._loaded_options = None
   _globals['_AUDIT'].methods_by_name['GetDigest']._serialized_options = b'\212\265\030\006\010\002\020\017\030\001'
   _globals['_AUDITFILTER']._serialized_start=113
-  _globals['_AUDITFILTER']._serialized_end=258
-  _globals['_AUDITRECORD']._serialized_start=261
-  _globals['_AUDITRECORD']._serialized_end=477
-  _globals['_AUDITREADREQUEST']._serialized_start=479
-  _globals['_AUDITREADREQUEST']._serialized_end=601
-  _globals['_AUDITREADRESPONSE']._serialized_start=604
-  _globals['_AUDITREADRESPONSE']._serialized_end=857
-  _globals['_AUDITEXPORTREQUEST']._serialized_start=859
-  _globals['_AUDITEXPORTREQUEST']._serialized_end=942
-  _globals['_AUDITEXPORTRESPONSE']._serialized_start=944
-  _globals['_AUDITEXPORTRESPONSE']._serialized_end=1061
-  _globals['_AUDITDIGESTREQUEST']._serialized_start=1063
-  _globals['_AUDITDIGESTREQUEST']._serialized_end=1098
-  _globals['_AUDITDIGESTRESPONSE']._serialized_start=1100
-  _globals['_AUDITDIGESTRESPONSE']._serialized_end=1222
-  _globals['_AUDIT']._serialized_start=1225
-  _globals['_AUDIT']._serialized_end=1526
+  _globals['_AUDITFILTER']._serialized_end=286
+  _globals['_AUDITRECORD']._serialized_start=289
+  _globals['_AUDITRECORD']._serialized_end=505
+  _globals['_AUDITREADREQUEST']._serialized_start=507
+  _globals['_AUDITREADREQUEST']._serialized_end=629
+  _globals['_AUDITREADRESPONSE']._serialized_start=632
+  _globals['_AUDITREADRESPONSE']._serialized_end=885
+  _globals['_AUDITEXPORTREQUEST']._serialized_start=887
+  _globals['_AUDITEXPORTREQUEST']._serialized_end=970
+  _globals['_AUDITEXPORTRESPONSE']._serialized_start=972
+  _globals['_AUDITEXPORTRESPONSE']._serialized_end=1089
+  _globals['_AUDITDIGESTREQUEST']._serialized_start=1091
+  _globals['_AUDITDIGESTREQUEST']._serialized_end=1126
+  _globals['_AUDITDIGESTRESPONSE']._serialized_start=1128
+  _globals['_AUDITDIGESTRESPONSE']._serialized_end=1250
+  _globals['_AUDIT']._serialized_start=1253
+  _globals['_AUDIT']._serialized_end=1554
 # @@protoc_insertion_point(module_scope)

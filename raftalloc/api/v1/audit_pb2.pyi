@@ -32,6 +32,7 @@ class AuditFilter(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     EXCLUDED_EVENTS_FIELD_NUMBER: _builtins.int
     NAME_CONTAINS_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_CONTAINS_FIELD_NUMBER: _builtins.int
     since_ms: _builtins.int
     """Optional. Earliest time, inclusive, in Unix milliseconds."""
     until_ms: _builtins.int
@@ -42,6 +43,8 @@ class AuditFilter(_message.Message):
     """Optional. The name or ID of the changed object."""
     name_contains: _builtins.str
     """Optional. A part of the name or ID of the changed object, in any letter case."""
+    principal_contains: _builtins.str
+    """Optional. A part of the principal that acted, in any letter case."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Optional. Values of `AuditRecord.kind`, or `all`. The default is every kind except `routine`."""
@@ -60,10 +63,11 @@ class AuditFilter(_message.Message):
         name: _builtins.str = ...,
         excluded_events: _abc.Iterable[_builtins.str] | None = ...,
         name_contains: _builtins.str = ...,
+        principal_contains: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_events", b"excluded_events", "kinds", b"kinds", "name", b"name", "name_contains", b"name_contains", "principal", b"principal", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_events", b"excluded_events", "kinds", b"kinds", "name", b"name", "name_contains", b"name_contains", "principal", b"principal", "principal_contains", b"principal_contains", "since_ms", b"since_ms", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -157,6 +157,7 @@ class Reservation(_message.Message):
     DEFINITION_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
     LIMITED_PROTECTION_FIELD_NUMBER: _builtins.int
+    GPU_MODELS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     state: Global___Reservation.State.ValueType
     agent_id: _builtins.str
@@ -222,6 +223,10 @@ class Reservation(_message.Message):
         maintenance window and an occurrence of a series have none.
         """
 
+    @_builtins.property
+    def gpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The GPU models that it accepts. Empty means any."""
+
     def __init__(
         self,
         *,
@@ -253,10 +258,11 @@ class Reservation(_message.Message):
         definition: Global___ReserveRequest | None = ...,
         maintenance: _builtins.bool = ...,
         limited_protection: _builtins.bool = ...,
+        gpu_models: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "limited_protection", b"limited_protection", "maintenance", b"maintenance", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "definition", b"definition", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "gpu_models", b"gpu_models", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "limited_protection", b"limited_protection", "maintenance", b"maintenance", "name", b"name", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

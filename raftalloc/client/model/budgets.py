@@ -58,6 +58,10 @@ _AT_ZERO: Final = {
     "preempt-open-ended": Budget.AT_ZERO_PREEMPT_OPEN_ENDED,
 }
 _WARN: Final = "warn="
+_BETWEEN_BUDGETS: Final = re.compile(
+    r"(?:[,;]? |(?<=[a-z%])[,;])(?=[$€£¥]?\.?[0-9]|none/)", re.IGNORECASE
+)
+"""A separator before an amount. A comma between digits groups thousands."""
 _WARNING_PERCENT: Final = re.compile(r"[0-9]{1,2}(\.[0-9])?")
 
 
@@ -181,6 +185,12 @@ def parse_budgets(specs: Any, *, field: str, per_workflow: bool = False) -> list
     return budgets
 
 
+def split_budgets(text: str) -> list[str]:
+    """Split typed text such as `50/day, refuse 300/month` into its budgets."""
+    text = re.sub(r" (?=[/=,;])|(?<=[/=$€£¥]) ", "", " ".join(text.split())).strip(" ,;")
+    return _BETWEEN_BUDGETS.split(text) if text else []
+
+
 def parse_budget(
     kind: str, text: Any, *, field: str, per_workflow: bool = False
 ) -> quotas_pb2.Budget:
@@ -283,7 +293,10 @@ def parse_unit_seconds(kind: str, text: str, field: str) -> int:
     """Convert `2h`, a request count or money to exact unit-seconds, or raise `InvalidRequest`."""
     unit_size, count_unit = budget_unit(parse_budget_kind(kind, field))
     if kind == COST:
-        amount = parse_money(text, field=field, remedy="use an amount of money such as 2.50")
+        remedy = "use an amount of money such as 2.50"
+        if re.search("[A-Za-z]{3}", text):
+            remedy += ", without the name of a currency, which is that of the prices"
+        amount = parse_money(text, field=field, remedy=remedy)
         precision = "with at most nine decimals"
     else:
         amount = _parse_count_or_hours(kind, text, field)
@@ -341,6 +354,9 @@ def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
         budget.warnings.append(EXHAUSTED)
     elif option.startswith(_WARN) and _WARNING_PERCENT.fullmatch(share) and float(share) > 0:
         budget.warnings.append(parse_percentage(share, field=field))
+    elif "/" in option:
+        problem = f"{option!r:.40} is a second budget"
+        raise InvalidRequest(field, problem, "give each budget of a kind separately")
     else:
         remedy = "use preempt, preempt-open-ended, refuse, warn=50% or warn=none"
         raise InvalidRequest(field, f"unknown option {option!r:.40}", remedy)

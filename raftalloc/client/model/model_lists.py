@@ -18,6 +18,8 @@ LIST_LENGTH_MAX: Final = 2_000
 ANY: Final = "any"
 """The word that clears a list. `none` would read as "no models"."""
 _REMEDY: Final = f"list patterns such as 'gpt-5*,claude-*', with ? for a space, or use {ANY} alone to allow every model"
+_QUOTES: Final = "\"'\u2018\u2019\u201c\u201d"
+"""A shell would remove them, but a form does not."""
 _PATTERN: Final = re.compile(r"[!-+\--~]+")  # printable ASCII, except the space and the comma
 
 
@@ -28,7 +30,7 @@ def parse_models(value: object, *, field: str) -> tuple[str, ...]:
         raise InvalidRequest(field, "is empty", _REMEDY)
     if not all(isinstance(text, str) for text in texts):
         raise InvalidRequest(field, f"{quote(value)} is not a list of models", _REMEDY)
-    patterns = [word.strip() for text in texts for word in str(text).split(",")]
+    patterns = [word.strip().strip(_QUOTES) for text in texts for word in str(text).split(",")]
     if len(patterns) == 1 and find_keyword(patterns[0], (ANY,)):
         return ()
     return check_models(field, patterns)

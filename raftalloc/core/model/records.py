@@ -335,6 +335,7 @@ class Reservation:
     template_id: int = 0
     nodes: tuple[Reservation, ...] = ()
     maintenance: bool = False
+    gpu_models: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

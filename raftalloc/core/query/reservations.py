@@ -144,6 +144,7 @@ def _one_node(state: State, found: stored.Reservation) -> Reservation:
         idle_ms=event.idle_ms,
         template_id=event.template_id,
         maintenance=event.maintenance,
+        gpu_models=event.gpu_models,
     )
 
 

@@ -315,6 +315,7 @@ def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reserv
         nodes=map(reservation_to_proto, record.nodes),
         template_id=record.template_id,
         maintenance=record.maintenance,
+        gpu_models=record.gpu_models,
     )
 
 
@@ -360,4 +361,5 @@ def template_to_proto(view: views.TemplateView) -> reservations_pb2.Reservation:
         shared_with=definition.shared_with,
         idle_timeout_ms=definition.idle_ms,
         template=template,
+        gpu_models=definition.gpu_models,
     )

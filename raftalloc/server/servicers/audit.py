@@ -98,6 +98,7 @@ def _parse_filter(message: audit_pb2.AuditFilter) -> RecordFilter:
     choices = (*catalog.KINDS, catalog.ALL)
     message.kinds[:] = [validation.one_of("filter.kinds", kind, choices) for kind in message.kinds]
     validation.optional_name("filter.principal", message.principal)
+    validation.optional_name("filter.principal_contains", message.principal_contains)
     validation.optional_name("filter.name", message.name)
     validation.optional_name("filter.name_contains", message.name_contains)
     validation.max_items("filter.excluded_events", message.excluded_events, len(EVENT_TYPES))

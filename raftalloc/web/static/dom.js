@@ -78,7 +78,8 @@ function setProp(element, name, value) {
   } else if (name.startsWith("on")) {
     element[name] = value ?? null;
   } else if (PROPERTIES.has(name)) {
-    element[name] = value ?? "";
+    // Assigning its own value to a date field would discard a half-typed number.
+    if (element.localName !== "input" || element[name] !== value) element[name] = value ?? "";
   } else if (value == null || value === false) {
     element.removeAttribute(name);
   } else {

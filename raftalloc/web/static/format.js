@@ -71,7 +71,7 @@ export const amount = (kind, units) => number(units / (UNITS[base(kind)]?.[0] ??
 /** Formats the unit-seconds of a budget as a number and its unit. */
 export function budget(kind, unitSeconds) {
   if (kind === "cost") return [money(unitSeconds / 1e9), ""];
-  if (isBilled(kind)) return [compact(unitSeconds), agree(compact(unitSeconds), "tokens")];
+  if (isBilled(kind)) return [number(unitSeconds), agree(number(unitSeconds), "tokens")];
   const [seconds, name] = RATE_BUDGETS[base(kind)] ?? [3600, "hours"];
   const shown = amount(kind, unitSeconds / seconds);
   return [shown, agree(shown, name)];

@@ -1,7 +1,7 @@
 """The tables and charts of the analyses."""
 
 from collections import Counter
-from decimal import MAX_PREC, Decimal, localcontext
+from decimal import MAX_PREC, ROUND_HALF_UP, Context, Decimal, localcontext
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import charts, output
@@ -435,5 +435,9 @@ def _signed(value: float) -> str:
 
 
 def _money(amount: float) -> str:
-    """Format to cents, but never show a cost as zero."""
-    return f"{Decimal(f'{amount:.2g}'):f}" if 0 < amount < 0.01 else f"{amount:,.2f}"
+    """Format to cents, but never show a cost as zero. A half is rounded up, as in the web UI."""
+    exact = Decimal(str(amount))
+    if 0 < abs(amount) < 0.01:
+        return f"{Context(prec=2, rounding=ROUND_HALF_UP).normalize(exact):f}"
+    with localcontext(rounding=ROUND_HALF_UP):
+        return f"{exact:,.2f}"

@@ -19,7 +19,7 @@ export default {
   shortcut: "d",
   view({ principal = "", name = "", kind = "", after = "" }) {
     const [last_ms, picker] = rangePicker(["1h", "24h", "7d", "30d", "90d"], "7d");
-    const filter = { last_ms, principal, name_contains: name, kinds: kind === "all" ? [] : kind ? [kind] : CHANGES };
+    const filter = { last_ms, principal_contains: principal.trim(), name_contains: name.trim(), kinds: kind === "all" ? [] : kind ? [kind] : CHANGES };
     const result = query("audit", { ...filter, cursor: after, ...(!kind && { excluded_events: AUTOMATIC }) });
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     const list = ({ records, cursor, has_more, warnings }) => [

@@ -5,7 +5,7 @@ import { query } from "../store.js";
 import { actionButton } from "../widgets/actions.js";
 import { chart } from "../widgets/chart.js";
 import { download } from "../widgets/download.js";
-import { filterBox, filterSelect, quotaSelect, rangePicker, select } from "../widgets/inputs.js";
+import { dateInput, filterBox, filterSelect, quotaSelect, rangePicker, select } from "../widgets/inputs.js";
 import { badge, empty, link, loaded, meter, muted, nodeLink, notes, panel, quotaLink, sentence, stacked, tile } from "../widgets/layout.js";
 import { groupLink, rowChips, rowFilters } from "../widgets/requests.js";
 import { pagedTable, table } from "../widgets/table.js";
@@ -44,8 +44,7 @@ function calendar({ month, from, to }, timeZone) {
   const today = new Date(new Date().toLocaleDateString("en-US", { timeZone }));
   const earlier = Array.from({ length: MONTHS }, (_, back) => new Date(Date.UTC(today.getFullYear(), today.getMonth() - back - 1)).toISOString().slice(0, 7));
   const months = [["", "Month…"], ["this", "This month"], ["last", "Last month"], ...earlier];
-  const day = (name, label, value) =>
-    h("input", { type: "date", "aria-label": label, value, onchange: ({ target }) => setParams({ ...NO_PERIOD, from, to, [name]: target.value }) });
+  const day = (name, label, value) => dateInput(label, value, (date) => setParams({ ...NO_PERIOD, from, to, [name]: date }));
   return [
     select({ "aria-label": "Month", value: month, onchange: ({ target }) => setParams({ ...NO_PERIOD, month: target.value }) }, months),
     day("from", "First day", from),

@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { count, duration, percent, sortKinds } from "../format.js";
 import { queryAt } from "../store.js";
-import { cardActions, nodeActions } from "../widgets/actions.js";
+import { cardActions, nodeActions, reservationAction } from "../widgets/actions.js";
 import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, noticeList, panel } from "../widgets/layout.js";
 import { agentLink, allocationTable } from "../widgets/requests.js";
 import { queryShortages, shortageLine } from "../widgets/shortages.js";
@@ -49,10 +49,7 @@ function details(node) {
     ["Pool", pool && link("fleet", { pool }, pool)],
     ["Heartbeats", node.static ? "none (static)" : "required"],
     ["Drain deadline", fullTime(node.drain_deadline_ms)],
-    ...node.maintenance.map(({ reservation_id, start_ms, end_ms }) => [
-      "Maintenance",
-      [fullTime(start_ms), " ", link("reservations", { q: reservation_id }, `for ${duration(end_ms - start_ms)}`)],
-    ]),
+    ...node.maintenance.map((window) => ["Maintenance", maintenance(node, window)]),
     ["Attributes", chips(attributes)],
     ["Taints", chips(node.taints)],
     ["Soft taints", chips(node.soft_taints)],
@@ -60,6 +57,12 @@ function details(node) {
     ["Measured load", chips(node.measured, (thousandths) => percent(thousandths / 1000))],
     ["Throttled above", chips(node.throttled, (threshold) => `${threshold}%`)],
   ]);
+}
+
+function maintenance({ node_id }, { reservation_id, start_ms, end_ms }) {
+  const when = [fullTime(start_ms), ` for ${duration(end_ms - start_ms)}`];
+  const reservation = queryAt("reservations").data?.reservations.find((each) => each.id === reservation_id);
+  return h("span.chips", h("span", when), reservation && reservationAction(reservation, [["Node", h("bdi", node_id)], ["When", when]]));
 }
 
 function devices(node, allocations) {

@@ -79,11 +79,12 @@ function schedule({ owner, windows }) {
 }
 
 /** A booked reservation has the total of its nodes. A series or condition has the amounts of one. */
-function amounts({ resources: amountsByKind, template, nodes }) {
-  if (!Object.keys(amountsByKind).length) return "whole nodes";
+function amounts({ resources: amountsByKind, gpu_models, template, nodes }) {
+  const models = gpu_models.length > 0 && h("bdi.name", gpu_models.join(" or "));
+  if (!Object.keys(amountsByKind).length) return h("span.chips", "whole nodes", models);
   const isPerNode = template?.all_nodes || template?.nodes > 1;
   const basis = isPerNode ? "per node" : nodes.length > 1 && "in total";
-  return h("span.chips", resources(amountsByKind), basis && muted(basis));
+  return h("span.chips", resources(amountsByKind), models, basis && muted(basis));
 }
 
 function place({ owner }, showNode = nodeLink) {

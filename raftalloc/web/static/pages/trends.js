@@ -8,6 +8,7 @@ import { empty, link, loaded, muted, notes, panel } from "../widgets/layout.js";
 
 const GROUPS_MAX = 7;
 const OTHERS = "(others)";
+const WAIT_UNITS = [["hours", 3600], ["minutes", 60]];
 const STYLES = {
   allocated: { color: "series-0", filled: true },
   reserved: { color: "series-3" },
@@ -23,9 +24,11 @@ export default {
     const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d", "30d", "90d"], "24h");
     const result = query("trends", { last_ms, quota, by });
     const groupings = ["team", "agent_type", "workflow", "pool"].map((name) => [name, `By ${words(name)}`]);
+    const shortZone = zoneName(Date.now());
+    const zone = shortZone === ZONE ? ZONE : `${ZONE} (${shortZone})`;
     const hasData = result.data?.trends.some((trend) => trend.peak);
     return {
-      summary: hasData && `Means over steps of ${duration(result.data.step_ms)}. Times are in ${ZONE} (${zoneName(Date.now())}). Click a time to see the fleet as it was, or drag to zoom.`,
+      summary: hasData && `Means over steps of ${duration(result.data.step_ms)}. Times are in ${zone}. Click a time to see the fleet as it was, or drag to zoom.`,
       controls: [quotaSelect(), filterSelect("by", "Split by", [["", "Totals"], ...groupings]), picker],
       content: hasData
         ? charts(result.data, by)
@@ -47,8 +50,9 @@ function charts({ start_ms, step_ms, trends, warnings }, by) {
     return series.length > 0 && panel([kind, " ", muted(own[0].unit)], draw(kind, series), growth);
   };
   const activity = (title, metrics, controls) => {
-    const series = trends.filter(({ metric }) => metrics.includes(metric)).map((trend) => ({ label: words(trend.metric), values: withGaps(trend) }));
-    const { unit } = trends.find(({ metric }) => metrics.includes(metric)) ?? {};
+    const own = trends.filter(({ metric }) => metrics.includes(metric));
+    const [unit, size] = readableUnit(own);
+    const series = own.map((trend) => ({ label: words(trend.metric), values: withGaps(trend).map((value) => value && value / size) }));
     return series.length > 0 && panel([capitalize(title), " ", muted(unit)], draw(title, series), controls);
   };
   return [
@@ -62,6 +66,13 @@ function charts({ start_ms, step_ms, trends, warnings }, by) {
       activity("API tokens", ["api_tokens"], link("tokens", { quota: route.params.quota, range: route.params.range }, "Callers and cost")),
     ),
   ];
+}
+
+/** Returns the unit of a chart, and its size in that of the trends. Long waits are not shown in seconds. */
+function readableUnit(trends) {
+  const unit = trends[0]?.unit;
+  const peak = Math.max(...trends.map((trend) => trend.peak));
+  return (unit === "s" && WAIT_UNITS.find(([, seconds]) => peak >= 3 * seconds)) || [unit, 1];
 }
 
 const withGaps = ({ values, gaps }) => values.map((value, step) => (gaps.includes(step) ? null : value));

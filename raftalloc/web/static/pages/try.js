@@ -31,7 +31,8 @@ function form(params, kinds) {
   const input = (name, placeholder) => textInput({ name, placeholder, value: params[name] });
   const onsubmit = (event) => {
     event.preventDefault();
-    navigate(url("try", formValues(event.target)));
+    const trimmed = Object.entries(formValues(event.target)).map(([name, text]) => [name, text.trim()]);
+    navigate(url("try", Object.fromEntries(trimmed)));
   };
   return h(
     "form.padded",
@@ -47,7 +48,7 @@ function form(params, kinds) {
       field("Members start", select({ name: "gang", value: params.gang }, [["", "independently"], ["yes", "together (gang)"]])),
       field("Pool", input("pool", defaults.pool || "any")),
       field("GPU models", input("gpu_models", "such as A100, H100")),
-      field("Constraints", input("constraints", "such as zone=eu")),
+      field("Constraints", input("constraints", "such as zone=eu, role=batch")),
     ),
     h("button.primary", "Explain"),
   );

@@ -1,7 +1,7 @@
 // Tables and notices for the budgets of quotas and workflows.
 
 import { h } from "../dom.js";
-import { HOUR, budget, count, duration, isBilled, percent, relative, words } from "../format.js";
+import { HOUR, budget, count, duration, percent, relative, words } from "../format.js";
 import { now, route } from "../router.js";
 import { query } from "../store.js";
 import { allocationLink, legend, link, meter, moment, muted, panel, quotaLink, sentence, stacked } from "./layout.js";
@@ -96,8 +96,8 @@ function runsOut(row) {
   return row.available_unit_s > 0 ? moment(runsOutMs(row)) : stacked(moment(runsOutMs(row)), "none available");
 }
 
-/** Returns the number that `budget` shows. Only that of a resource is read from the text, which is never abbreviated. */
-const shownNumber = (kind, unitSeconds) => (isBilled(kind) ? unitSeconds / (kind === "cost" ? COST_SCALE : 1) : Number(budget(kind, unitSeconds)[0].replaceAll(",", "")));
+/** Returns the number that `budget` shows. */
+const shownNumber = (kind, unitSeconds) => Number(budget(kind, unitSeconds)[0].replaceAll(",", ""));
 
 /** The columns of every table of budgets. Amounts of different kinds sort by their number. */
 export function budgetColumns(rows) {

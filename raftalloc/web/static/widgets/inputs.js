@@ -58,4 +58,12 @@ export function field(label, control, hint) {
 
 export const textInput = (props) => h("input", { type: "text", autocomplete: "off", spellcheck: "false", ...props });
 
+/** A date that is half typed is not applied, and the field returns to `value` if it is left so. */
+export function dateInput(label, value = "", apply) {
+  const onchange = ({ target }) => target.validity.valid && target.value !== value && apply(target.value);
+  // Emptying the last part of a date fires no `change`.
+  const onblur = (event) => (event.target.validity.valid ? onchange(event) : (event.target.value = value));
+  return h("input", { type: "date", "aria-label": label, min: "1970-01-01", max: "9999-12-31", value, onchange, onblur });
+}
+
 export const formValues = (form) => Object.fromEntries(new FormData(form));
