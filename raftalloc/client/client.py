@@ -19,6 +19,7 @@ from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.members import check_endpoint, shared_members
 from raftalloc.client.rpc.outages import KnownCluster, Outages
 from raftalloc.client.rpc.refresh import MemberRefresher
+from raftalloc.client.rpc.refused import RefusedCredentials
 from raftalloc.client.rpc.retry import Caller
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.timers import check_timeout, loop_time
@@ -132,6 +133,7 @@ class Client:
             )
         self._first_contact: FirstContact | None = None
         self._grpc_transports: WeakValueDictionary[str, GrpcTransport] = WeakValueDictionary()
+        self._refused = RefusedCredentials()
         credentials_id = 0
         if transport is not None:
             if token:
@@ -148,6 +150,7 @@ class Client:
                 resolve_token(token),
                 check_timeout(timeout),
                 self._grpc_transports,
+                self._refused,
             )
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
@@ -224,7 +227,8 @@ async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
     session_ids = [
         session_id for owner in owners for session_id in owner._caller.sessions.take_closable()
     ]
-    await through._caller.close_sessions(session_ids)
+    if not through._refused.is_refused:  # The sessions then expire.
+        await through._caller.close_sessions(session_ids)
 
 
 async def disconnect_if_idle(client: Client) -> None:
@@ -272,12 +276,13 @@ def _build_router(
     token: str,
     timeout: float,
     transports: WeakValueDictionary[str, GrpcTransport],
+    refused: RefusedCredentials,
 ) -> tuple[Router, FirstContact]:
     members = shared_members(tuple(addresses), tls)
     refresher: MemberRefresher | None = None
 
     def connect(address: str) -> Transport:
-        transport = transports[address] = GrpcTransport(address, tls, token, members)
+        transport = transports[address] = GrpcTransport(address, tls, token, members, refused)
         if router.outages.has_response and router.outages.has_recent_failure:
             transport.expect_closed_port()
         transport.on_port_reopened = partial(router.record_reopened_port, address)

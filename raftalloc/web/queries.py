@@ -2,6 +2,7 @@
 
 import json
 import math
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -75,7 +76,9 @@ def _report(
 
 
 _QUERIES: Final = {
-    "identity": Query(rpc(lambda c: c.access.who_am_i, access_pb2.WhoAmIRequest)),
+    "identity": Query(
+        rpc(lambda c: c.access.who_am_i, access_pb2.WhoAmIRequest), LIVE_SECONDS, LIVE_SECONDS
+    ),
     "can_i": Query(rpc(lambda c: c.access.can_i, access_pb2.CanIRequest), REPORT_SECONDS),
     "replicas": Query(fleet.check_replicas, HEALTH_SECONDS, HEALTH_SECONDS),
     "history_start": Query(fleet.find_history_start, 60.0),
@@ -119,6 +122,16 @@ _QUERIES: Final = {
     "forecast": Query(rpc(lambda c: c.analytics.forecast, analytics_pb2.ForecastRequest), 60.0),
     "audit": Query(history.read_audit, DETAIL_SECONDS),
 }
+
+
+async def run_for_page(account: Account, name: str, arguments: Arguments) -> Cached:
+    """Return the result of `run`. An older one needs credentials that the cluster still accepts."""
+    result = await run(account, name, arguments)
+    if result.age > LIVE_SECONDS:
+        # Every page polls this query, so it is rarely a call of its own.
+        with suppress(Unavailable):
+            await run(account, "identity", {})
+    return result
 
 
 async def run(account: Account, name: str, arguments: Arguments) -> Cached:

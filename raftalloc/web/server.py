@@ -175,30 +175,31 @@ class _Routes:
         return _json_response(encode({"data": {}}))
 
     async def _query(self, request: web.Request) -> web.Response:
-        account, arguments = await self._authenticate(request)
-        result = await queries.run(account, request.match_info["name"], arguments)
+        async with self._authenticate(request) as (account, arguments):
+            result = await queries.run_for_page(account, request.match_info["name"], arguments)
         times = (result.age * 1000, result.lifetime * 1000, result.interval * 1000)
         head = b'{"age_ms":%d,"lifetime_ms":%d,"interval_ms":%d,' % times
         return _json_response(head + result.body[1:])
 
     async def _act(self, request: web.Request) -> web.Response:
-        account, arguments = await self._authenticate(request)
-        try:
-            result = await actions.run(account.client, request.match_info["name"], arguments)
-        finally:
-            account.cache.clear()
+        async with self._authenticate(request) as (account, arguments):
+            try:
+                result = await actions.run(account.client, request.match_info["name"], arguments)
+            finally:
+                account.cache.clear()
         return _json_response(encode({"data": result}))
 
     async def _export(self, request: web.Request) -> web.StreamResponse:
-        account, arguments = await self._authenticate(request)
         response = web.StreamResponse(headers={"Content-Disposition": "attachment"})
         response.force_close()
-        export = cost.export_cost if arguments.pop("report", "") == "cost" else history.export_audit
         try:
-            async for part in export(account.client, arguments):
-                await response.prepare(request)
-                await response.write(part)
-                Listener.allow_time(request, CALL_SECONDS_MAX)
+            async with self._authenticate(request) as (account, arguments):
+                is_cost = arguments.pop("report", "") == "cost"
+                export = cost.export_cost if is_cost else history.export_audit
+                async for part in export(account.client, arguments):
+                    await response.prepare(request)
+                    await response.write(part)
+                    Listener.allow_time(request, CALL_SECONDS_MAX)
         except RaftallocError as error:
             if not response.prepared:
                 raise
@@ -206,11 +207,12 @@ class _Routes:
             raise ConnectionAbortedError from error
         return response
 
-    async def _authenticate(self, request: web.Request) -> tuple[Account, Arguments]:
+    @asynccontextmanager
+    async def _authenticate(self, request: web.Request) -> AsyncIterator[tuple[Account, Arguments]]:
         arguments = await _read_arguments(request)
-        account = await self._sessions.find(_session_id(request))
-        Listener.allow_time(request, CALL_SECONDS_MAX)
-        return account, arguments
+        async with self._sessions.use(_session_id(request)) as account:
+            Listener.allow_time(request, CALL_SECONDS_MAX)
+            yield account, arguments
 
 
 @web.middleware

@@ -3,13 +3,15 @@
 import asyncio
 import hmac
 import os
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftalloc.base.shared_tasks import wait_for_shared
 from raftalloc.errors import Unauthenticated
 from raftalloc.web.cache import QueryCache
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
 
     from raftalloc.client.client import Client
 
@@ -46,6 +48,9 @@ class Sessions:
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._sessions: dict[str, tuple[Account, float]] = {}
+        self._refusals: dict[str, str] = {}
+        """The cluster's reason for each recently ended session, for its other requests and tabs."""
+        self._closing: set[asyncio.Task[None]] = set()
         self._secret = ""
         self._announce: Callable[[str], None] = lambda _: None
 
@@ -76,7 +81,7 @@ class Sessions:
         account, expires = self._sessions.get(session_id, (None, 0.0))
         if account is None or expires <= asyncio.get_running_loop().time():
             await self.sign_out(session_id)
-            raise Unauthenticated("the session has ended; sign in again")
+            raise self._ended_error(session_id)
         return account
 
     async def sign_out(self, session_id: str) -> None:
@@ -85,10 +90,46 @@ class Sessions:
         if account is not None and not self._ids_with_token(account.token):
             await account.close()
 
+    @asynccontextmanager
+    async def use(self, session_id: str) -> AsyncIterator[Account]:
+        """Yield a session's account, and end all its sessions if the cluster refuses it.
+
+        Raises `Unauthenticated`, also if the account is closed while the block waits for a query.
+        """
+        account = await self.find(session_id)
+        try:
+            yield account
+        except Unauthenticated as error:
+            await self._end_refused(account, str(error))
+            raise
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling() or session_id in self._sessions:
+                raise
+            raise self._ended_error(session_id) from None
+
     async def close(self) -> None:
         """End all sessions."""
         for session_id in list(self._sessions):
             await self.sign_out(session_id)
+        await asyncio.gather(*self._closing)
+
+    async def _end_refused(self, account: Account, reason: str) -> None:
+        ended = [key for key, (each, _) in self._sessions.items() if each is account]
+        for session_id in ended:
+            del self._sessions[session_id]
+            self._refusals[session_id] = reason
+        self._refusals = dict(list(self._refusals.items())[-SESSIONS_MAX:])
+        if ended:
+            # A page drops its other requests at the first refusal, which must not interrupt this.
+            closing = asyncio.create_task(account.close())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
+            await wait_for_shared(closing)
+
+    def _ended_error(self, session_id: str) -> Unauthenticated:
+        reason = self._refusals.get(session_id, "the session has ended; sign in again")
+        return Unauthenticated(reason)
 
     async def _open(self, token: str | None) -> str:
         siblings = self._ids_with_token(token)

@@ -26,18 +26,21 @@ from raftalloc.errors import (
 from raftalloc.security.https import HttpsCertificate
 from raftalloc.web import actions, cache, queries, sessions, workflow_ending
 from raftalloc.web.server import serve_ui
+from tools.support.waiting import until
 
 
 class FakeReplica:
     """Names the caller after its token. Its audit export fails after one part."""
 
-    def __init__(self, token, calls):
-        self.token, self.calls = token, calls
+    def __init__(self, token, calls, refused, closed):
+        self.token, self.calls, self.refused, self.closed = token, calls, refused, closed
 
     async def unary(self, method, request, response_type, **_):
         self.calls.append(self.token)
-        if self.token == "bad":
+        if self.token in self.refused:
             raise Unauthenticated("unknown token")
+        if method.endswith("/Trends"):
+            await asyncio.Event().wait()
         if method.endswith("/Export"):
             if request.cursor:
                 raise Compacted(1, 2)
@@ -45,12 +48,13 @@ class FakeReplica:
         return access_pb2.WhoAmIResponse(principal=self.token or "own"), {}
 
     async def close(self):
-        pass
+        self.closed.append(self.token)
 
 
 class Ui:
-    def __init__(self, http, links, calls):
+    def __init__(self, http, links, calls, refused, closed):
         self.http, self.links, self.calls = http, links, calls
+        self.refused, self.closed = refused, closed
 
     @property
     def secret(self):
@@ -70,17 +74,17 @@ class Ui:
 
 @asynccontextmanager
 async def served(certificate=None, verify=False):
-    links, calls = [], []
+    links, calls, refused, closed = [], [], {"bad"}, []
 
     def connect(token, *, stale):
-        return Client(transport=FakeReplica(token, calls))
+        return Client(transport=FakeReplica(token, calls, refused, closed))
 
     async with serve_ui(connect, links.append, certificate=certificate):
         origin = re.match(r"https?://[^/]+", links[0])[0]
         async with httpx2.AsyncClient(
             base_url=origin, headers={"Origin": origin}, verify=verify, trust_env=False
         ) as http:
-            yield Ui(http, links, calls)
+            yield Ui(http, links, calls, refused, closed)
 
 
 def test_a_link_works_once_and_nothing_else_signs_in_as_the_command(run):
@@ -110,6 +114,34 @@ def test_pages_of_one_user_share_results_and_users_do_not(run):
             ui.calls.clear()
             assert await asyncio.gather(*map(ui.principal, signed_in)) == ["a", "a", "b"]
             assert sorted(ui.calls) == ["a", "b"]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("path", ["query/identity", "query/forecast", "export"])
+def test_refusal_closes_the_account_and_gives_every_session_the_reason(run, monkeypatch, path):
+    monkeypatch.setattr(queries, "LIVE_SECONDS", -1)  # Every cached result is then an older one.
+    identity = queries._QUERIES["identity"]._replace(seconds=0, seconds_max=0)
+    monkeypatch.setitem(queries._QUERIES, "identity", identity)
+
+    async def scenario():
+        async with served() as ui:
+            first, second, other = [await ui.sign_in(token=token) for token in "aab"]
+            assert "data" in await ui.post("query/forecast", first)
+            ui.calls.clear()
+            ui.closed.clear()
+            running = asyncio.create_task(ui.post("query/trends", second, last_ms=1))
+            await until(lambda: ui.calls)
+            ui.refused.add("a")
+            arguments = {"format": "jsonl", "last_ms": 1} if path == "export" else {}
+            replies = [await ui.post(path, first, **arguments), await running]
+            assert set(ui.closed) == {"a"}
+            ui.calls.clear()
+            replies += [await ui.post("query/forecast", each) for each in (first, second)]
+            errors = {(each["error"]["code"], each["error"]["message"]) for each in replies}
+            assert errors == {("Unauthenticated", "unknown token")}
+            assert ui.calls == []
+            assert await ui.principal(other) == "b"
 
     run(scenario())
 

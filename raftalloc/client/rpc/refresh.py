@@ -2,6 +2,7 @@
 
 Replicas announce the members on the call stream, which a client opens when it makes a call. Once that
 stream has ended, a client without calls would miss the replacement of every replica that it knows.
+While the cluster refuses its credentials, the search only watches for new TLS files.
 """
 
 import asyncio

@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from raftalloc.api.multiplex import PATH as MULTIPLEX
 from raftalloc.client.rpc.channels import CONNECTION_OPTIONS, Channel, SecureChannels, Untrusted
 from raftalloc.client.rpc.closed_port import ClosedPort
 from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.redial import HEALTH_CHECK, Redialer
+from raftalloc.client.rpc.refused import RefusedCredentials
 from raftalloc.client.rpc.status import (
     DELAY,
     ERROR,
@@ -124,6 +126,7 @@ class GrpcTransport:
         tls: TlsFiles | None = None,
         token: str | None = None,
         members: Members | None = None,
+        refused: RefusedCredentials | None = None,
     ) -> None:
         """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica.
 
@@ -137,6 +140,7 @@ class GrpcTransport:
         self.address = address
         self._channels = SecureChannels(address, tls, _OPTIONS)
         self._members = members
+        self._refused = refused or RefusedCredentials()
         self.on_members_lost: Callable[[], None] = lambda: None
         """Called when a stream that announced the members has ended."""
         self.on_port_reopened: Callable[[], None] = lambda: None
@@ -194,6 +198,7 @@ class GrpcTransport:
                         self._raise_if_abandoned(channel)
                     is_renewed = self._recover(channel, error)
                     converted = self._convert_error(error, method)
+                    self._note_if_refused(channel, converted)
                     # Neither error leaves an effect, so the new certificate can repeat any call.
                     if is_renewed and ping_after:  # Its caller repeats a long poll.
                         raise Unavailable(
@@ -239,6 +244,8 @@ class GrpcTransport:
     def _on_stream_end(self, stream: CallStream) -> None:
         if stream.error is not None:
             self._drop_if_unconnected(stream.channel, stream.error)
+            error = from_rpc_error(stream.error, self.address, MULTIPLEX)
+            self._note_if_refused(stream.channel, error)
         # A cancelled task means a shutdown, unless the connection was found dead.
         is_shutdown = self._closed or (stream.task.cancelled() and not stream.is_dead)
         if stream.has_announced_members and not is_shutdown:
@@ -272,10 +279,15 @@ class GrpcTransport:
         return Contact.CONNECTED
 
     async def request_members(self) -> None:
-        """Open a stream without a call."""
+        """Open a stream without a call, unless the cluster has refused the same credentials."""
         with suppress(Unavailable):
             await self._check_port()
-            self._open_stream(self._get_channel())
+            if not self._refused.includes(self._get_channel().pem) or self._channels.renew():
+                self._open_stream(self._get_channel())
+
+    def _note_if_refused(self, channel: Channel, error: RaftallocError) -> None:
+        if isinstance(error, Unauthenticated):
+            self._refused.record(channel.pem)
 
     async def _check_port(self) -> None:
         """Raise Unavailable if the address still refuses connections."""
@@ -310,6 +322,7 @@ class GrpcTransport:
             self._channels.drop(channel)
 
     def _on_members(self, addresses: Sequence[str]) -> None:
+        self._refused.clear()
         if self._members is not None:
             self._members.replace(addresses)
 
@@ -417,6 +430,7 @@ class GrpcTransport:
         """Report a stream that outlived its certificate as interrupted, so that it is resumed."""
         is_renewed = self._recover(channel, error)
         converted = self._convert_error(error, method)
+        self._note_if_refused(channel, converted)
         if is_renewed and isinstance(converted, Unauthenticated):
             return OutcomeUnknown(f"{self.address}: the stream's certificate has been replaced")
         return converted
