@@ -21,6 +21,8 @@ ROWS: Final = 25
 ESTIMATE_CALLS_MAX: Final = 6
 EXPLAIN_SECONDS: Final = 2.0
 SLOW_EXPLAIN_SECONDS: Final = 0.005
+LARGE_FLEET: Final = 1_000
+"""With this many nodes, an explanation takes the leader milliseconds, however soon it arrives."""
 EXPLAIN_PAUSE_SECONDS: Final = 0.04
 """Separates a full page of slow explanations, or a write would wait behind one at each of its steps.
 
@@ -106,7 +108,7 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
             request_id=row.request.request_id,
             at_index=at_index,
             without_estimate=True,
-            without_changes=True,
+            causes_only=True,
         )
         started = clock()
         try:
@@ -115,7 +117,8 @@ async def explain_pending(client: Client, arguments: Arguments) -> dict[int, obj
             continue
         if not explanation.HasField("decision"):
             reasons[row.request.request_id] = explanation
-        should_pause &= clock() - started > SLOW_EXPLAIN_SECONDS
+        is_slow = clock() - started > SLOW_EXPLAIN_SECONDS
+        should_pause &= is_slow or explanation.nodes_count >= LARGE_FLEET
         if should_pause:
             await asyncio.sleep(EXPLAIN_PAUSE_SECONDS)
     return reasons

@@ -1903,6 +1903,7 @@ class ExplainRequest(_message.Message):
     EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
     WITHOUT_ESTIMATE_FIELD_NUMBER: _builtins.int
     WITHOUT_CHANGES_FIELD_NUMBER: _builtins.int
+    CAUSES_ONLY_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The ID of a pending, live or ended request or allocation."""
     at_index: _builtins.int
@@ -1923,6 +1924,10 @@ class ExplainRequest(_message.Message):
     """
     without_changes: _builtins.bool
     """For a pending request, whether to omit `ExplainResponse.changes`, which cost more than the causes."""
+    causes_only: _builtins.bool
+    """For a pending request, whether to omit `ExplainResponse.changes`, `holders` and the work that
+    has overtaken it. This is the cheapest form, for a listing that explains each of its rows.
+    """
     @_builtins.property
     def request(self) -> Global___AllocateRequest:
         """A hypothetical request, which is not submitted."""
@@ -1938,10 +1943,11 @@ class ExplainRequest(_message.Message):
         event_sequence: _builtins.int = ...,
         without_estimate: _builtins.bool = ...,
         without_changes: _builtins.bool = ...,
+        causes_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "event_index", b"event_index", "event_sequence", b"event_sequence", "request", b"request", "request_id", b"request_id", "without_changes", b"without_changes", "without_estimate", b"without_estimate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "causes_only", b"causes_only", "event_index", b"event_index", "event_sequence", b"event_sequence", "request", b"request", "request_id", b"request_id", "without_changes", b"without_changes", "without_estimate", b"without_estimate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

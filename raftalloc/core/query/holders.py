@@ -37,6 +37,7 @@ from raftalloc.core.state.root import State
 HOLDERS_MAX: Final = 3
 PENDING_CHECKED_MAX: Final = 10_000
 """Bounds the search for a deadlock to the oldest pending requests."""
+_SAMPLE_ROWS: Final = 1_024
 _LIMIT_CHECK_COST: Final = 40
 """In microseconds."""
 _AMOUNT_MAX: Final = (1 << 63) - 1
@@ -206,19 +207,32 @@ def _sum_by(groups: Column, amounts: Column) -> Column:
 
 def all_holders_wait(state: State, shortage: Shortage) -> bool:
     """Return whether a kind or a count has holders, and each has a pending request for more of it."""
-    work.spend(scan_cost(state))
-    rows, _ = _holdings(state, shortage, view=None)
-    holders = np.flatnonzero(np.bincount(state.allocations.table.columns["agent"][rows]))
-    if not 0 < len(holders) <= len(state.queue.requests):
+    # Usually some holder has no pending request at all, and the first rows show one.
+    is_large = state.allocations.table.high_water > _SAMPLE_ROWS
+    if is_large and not _all_have_requests(state, _holder_ids(state, shortage, _SAMPLE_ROWS)):
         return False
-    # Usually some holder has no pending request at all, which is much quicker to see.
-    groups = _waiting_agents(state)
+    work.spend(scan_cost(state))
+    holders = _holder_ids(state, shortage)
+    if not (len(holders) and _all_have_requests(state, holders)):
+        return False
+    waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
+    return bool(np.isin(holders, waiting).all())
+
+
+def _holder_ids(state: State, shortage: Shortage, first_rows: int = 0) -> Column:
+    rows, _ = _holdings(state, shortage, None, first_rows)
+    return np.flatnonzero(np.bincount(state.allocations.table.columns["agent"][rows]))
+
+
+def _all_have_requests(state: State, holders: Column) -> bool:
+    if len(holders) > len(state.queue.requests):
+        return False
+    groups = _waiting_agents(state) if len(holders) else ()
     for holder in work.counted(holders.tolist(), len(groups) // 10 + 1):
         agent_id = state.strings.text(holder)
         if not any(agent_id in agents for agents in groups):
             return False
-    waiting = [state.strings.find(each.agent_id) for each in _requests_for(state, shortage)]
-    return bool(np.isin(holders, waiting).all())
+    return True
 
 
 def _waiting_agents(state: State) -> Collection[Container[str]]:
@@ -282,12 +296,17 @@ def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
     return any(check_agent_limits(state, charge, chain))
 
 
-def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tuple[Column, Column]:
-    """Return the rows of the visible allocations that add to a shortage, and their amounts."""
+def _holdings(
+    state: State, shortage: Shortage, view: TenantView | None, first_rows: int = 0
+) -> tuple[Column, Column]:
+    """Return the rows of the visible allocations that add to a shortage, and their amounts.
+
+    `first_rows` limits the scan to the start of the table.
+    """
     table = state.allocations.table
     columns = table.columns
-    used = slice(table.high_water)
-    amounts = _amounts(state, shortage)
+    used = slice(first_rows or table.high_water)
+    amounts = _amounts(state, shortage, used)
     mask = amounts > 0
     if shortage.quota:
         mask &= np.isin(columns["quota"][used], _subtree_rows(state, shortage.quota))
@@ -303,16 +322,14 @@ def _holdings(state: State, shortage: Shortage, view: TenantView | None) -> tupl
     return rows, amounts[rows]
 
 
-def _amounts(state: State, shortage: Shortage) -> Column:
+def _amounts(state: State, shortage: Shortage, used: slice) -> Column:
     """Return each allocation row's amount of a shortage's kind, on its suppliers and models."""
-    table = state.allocations.table
-    columns = table.columns
-    used = slice(table.high_water)
+    columns = state.allocations.table.columns
     # Free rows and unused positions have the amount 0.
     if not shortage.kind:
         return np.minimum(columns["amounts"][used, 0], 1)
     kind = state.kinds.column(shortage.kind)
-    amounts = np.zeros(table.high_water, np.int64)
+    amounts = np.zeros(used.stop, np.int64)
     if kind >= 0 and kind not in state.kinds.supplied_columns():  # Only quotas count it.
         owners, kinds, parts = charged_columns(state, np.flatnonzero(columns["amounts"][used, 0]))
         np.add.at(amounts, owners[kinds == kind], parts[kinds == kind])

@@ -5,9 +5,9 @@ One that lacks nothing counts towards the shortages of its suppliers, as it is q
 Equal requests share a queue bucket, and are examined once.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import batched, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -31,6 +31,8 @@ from raftalloc.core.state.root import State
 
 BUCKETS_MAX: Final = 1_000
 """The queue buckets that one survey examines."""
+UNSLICED_BUCKETS_MAX: Final = 100
+_SLICE_BUCKETS: Final = 20
 _BUCKET_COST: Final = 200
 """In microseconds."""
 
@@ -64,7 +66,7 @@ class Contention:
 
 
 class Survey:
-    """The shortages of the requests that a caller may see.
+    """The shortages of the requests that a caller may see. They are found by `examine`.
 
     Attributes:
         by_slot: The visible requests of each bucket.
@@ -72,7 +74,7 @@ class Survey:
     """
 
     def __init__(self, state: State, view: TenantView | None, first_slot: int = -1) -> None:
-        """Survey the queue. The longest bucket and that in `first_slot` are examined however many there are."""
+        """List the queue. The longest bucket and that in `first_slot` are examined however many there are."""
         self._state = state
         self._view = view
         self._node_supplies: dict[tuple[Demand, int, int], list[tuple[Shortage, bool]]] = {}
@@ -81,14 +83,41 @@ class Survey:
         self.shortages: dict[Shortage, Contention] = {}
         longest = max(self.by_slot, key=lambda slot: self.by_slot[slot].requests, default=-1)
         slots = sorted(self._take_turns(), key=lambda slot: slot not in (first_slot, longest))
+        examined = work.counted(islice(slots, BUCKETS_MAX), 1)
+        self._heads = {slot: bucket_head(state, slot) for slot in examined}
+
+    def examine(self) -> Generator[None]:
+        """Find the shortages, and yield between the slices of a long queue.
+
+        Allocations and requests may change at a yield, but not the suppliers or the quota tree.
+        """
         behind = []
-        for slot in islice(slots, BUCKETS_MAX):
-            lacking = self._find_lacking(bucket_head(state, slot))
-            self._add(slot, lacking)
-            if not lacking:
-                behind.append(slot)
-        for slot in behind if self.shortages else ():
-            self._add(slot, self._find_contested(bucket_head(state, slot)))
+        for slots in batched(self._heads, _SLICE_BUCKETS, strict=False):
+            for slot in slots:
+                lacking = self._find_lacking(self._heads[slot])
+                self._add(slot, lacking)
+                if not lacking:
+                    behind.append(slot)
+            yield from self.pause()
+        for slots in batched(behind if self.shortages else (), _SLICE_BUCKETS, strict=False):
+            for slot in slots:
+                self._add(slot, self._find_contested(self._heads[slot]))
+            yield from self.pause()
+
+    def pause(self) -> Iterator[None]:
+        """Yield once, unless the survey is short enough for one step."""
+        if len(self._heads) > UNSLICED_BUCKETS_MAX:
+            yield
+
+    def waiting_slots(self, shortage: Shortage) -> Iterator[int]:
+        """Yield the buckets of a shortage, without those that have since been given to other requests."""
+        queue = self._state.queue
+        for slot in work.counted(self.shortages[shortage].slots, 1):
+            head = queue.requests.get(queue.buckets.head.item(slot))
+            if head is not None and (
+                head.queued is self._heads[slot] or shortage in self.of_request(head.queued)
+            ):
+                yield slot
 
     def of_request(self, queued: Queued) -> list[Shortage]:
         """Return the shortages of a pending or hypothetical request, and add the missing ones."""
@@ -98,7 +127,7 @@ class Survey:
         """Return each agent's waiters for a per-agent limit, under which a bucket has one agent."""
         found: dict[Agent, Waiters] = {}
         for slot in work.counted(self.shortages[shortage].slots, 3):
-            agent = agent_of(self._state, bucket_head(self._state, slot))
+            agent = agent_of(self._state, self._heads[slot])
             found[agent] = found.get(agent, Waiters()).plus(self.by_slot[slot])
         return found
 

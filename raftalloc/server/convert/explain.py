@@ -112,14 +112,15 @@ def for_pending(
     view: TenantView | None = None,
     *,
     without_changes: bool = False,
+    without_overtakers: bool = False,
 ) -> allocator_pb2.ExplainResponse | None:
     """Explain why a request is pending, or return None if it is not."""
-    result = explain.explain_pending(state, request_id, view)
+    result = explain.explain_pending(state, request_id, view, without_overtakers=without_overtakers)
     if result is None:
         return None
     queued = state.queue.requests[request_id].queued
     if without_changes:
-        analysis = records.BlockerSets(find_blocker_sets(state, queued).sets, ())
+        analysis = find_blocker_sets(state, queued, without_changes=True)
     else:
         analysis = _analyze(state, queued)
     return _respond(state, queued, result, analysis, index)

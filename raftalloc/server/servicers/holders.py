@@ -164,12 +164,14 @@ class HolderFinder:
 
 
 def add_to_explanation(
-    state: State, explanation: ExplainResponse, queued: Queued, view: TenantView | None
+    state: State,
+    explanation: ExplainResponse,
+    queued: Queued,
+    view: TenantView | None,
+    *,
+    without_holders: bool = False,
 ) -> None:
-    """Add the holders of the first kind that blocks, and any sign of a deadlock.
-
-    The explanation itself costs more than these scans.
-    """
+    """Add the holders of the first kind that blocks, and any sign of a deadlock."""
     requester = queued.agent_id
     for blocker in (each for each in explanation.blockers if each.kind or each.rule in COUNT_RULES):
         shortage = Shortage(
@@ -178,7 +180,7 @@ def add_to_explanation(
             agent_id=requester if blocker.rule in (AGENT, AGENT_ALLOCATIONS) else "",
             reservation_id=int(blocker.subject) if blocker.code == RESERVATION_EXHAUSTED else 0,
         )
-        if shortage.kind and not explanation.HasField("holders"):
+        if shortage.kind and not (without_holders or explanation.HasField("holders")):
             held = shortage if shortage.quota else fleet_shortage(state, queued, shortage.kind)
             explanation.holders.CopyFrom(scan_holders(state, held, requester, view))
         if blocker.code in _SHORTAGE_CODES and all_holders_wait(state, shortage):

@@ -39,17 +39,21 @@ class QueueServicer:
             waiting_count=state.pending_count(),
             index=self._engine.index,
         )
+        if request.with_backlog:
+            for total in sum_backlog(state, call.view(state), request.excluded_workflow_id):
+                response.backlog.add(
+                    agent_type=total.agent_type,
+                    priority=responses.PRIORITIES[total.priority],
+                    members=total.members,
+                    resources=total.demand,
+                )
         if request.with_shortages:
             now_ms = max(state.now_ms, self._clock.now_ms())
-            shortages.add_to_queue(state, response, call.view(state), now_ms, request.supplier)
-        if not request.with_backlog:
-            return response
-        for total in sum_backlog(state, call.view(state), request.excluded_workflow_id):
-            response.backlog.add(
-                agent_type=total.agent_type,
-                priority=responses.PRIORITIES[total.priority],
-                members=total.members,
-                resources=total.demand,
+            await shortages.run_in_slices(
+                self._engine,
+                lambda state: shortages.add_to_queue(
+                    state, response, call.view(state), now_ms, request.supplier
+                ),
             )
         return response
 
@@ -59,10 +63,14 @@ class QueueServicer:
         """List pending requests in scheduling order."""
         limit = validation.page_size(request.page_size)
         after = validation.optional_id("page_after", request.page_after)
+        slots = None
+        if shortage_id := request.shortage_id:
+            slots = await shortages.run_in_slices(
+                self._engine,
+                lambda state: shortages.waiting_slots(state, call.view(state), shortage_id),
+            )
         state = self._engine.state
         view = call.view(state)
-        shortage_id = request.shortage_id
-        slots = shortages.waiting_slots(state, view, shortage_id) if shortage_id else None
         rows = views.queue(state, after=after, limit=limit + 1, view=view, slots=slots)
         response = queue_pb2.ListQueueResponse(
             rows=[responses.queue_row_to_proto(row) for row in rows[:limit]],

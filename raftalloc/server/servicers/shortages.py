@@ -1,5 +1,6 @@
 """Add one line for each shortage to a reply: the resource, its holders and its pending requests."""
 
+import asyncio
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -22,14 +23,19 @@ from raftalloc.server.servicers.holders import scan_holders
 from raftalloc.values.times import format_duration
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
     from raftalloc.api.v1.queue_pb2 import GetQueueResponse
     from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.events import Queued
     from raftalloc.core.query.holders import LargestAgentTypes, Shortage
     from raftalloc.core.query.shortages import Usage
     from raftalloc.core.state.root import State
+    from raftalloc.service.fsm.engine import Engine
 
 LINES_MAX: Final = 10
+_PAUSE_SECONDS: Final = 0.005
+"""A grant takes several turns of the event loop, and should not meet a slice at each."""
 _SUPPLIERS_NAMED_MAX: Final = 3
 _SUPPLIERS_LISTED_MAX: Final = 100
 _HOLDERS_NAMED_MAX: Final = 3
@@ -43,16 +49,53 @@ _RULE_SUBJECTS: Final = {
 }
 
 
+async def run_in_slices[Result](
+    engine: Engine, steps: Callable[[State], Generator[None, None, Result]]
+) -> Result:
+    """Run a survey, and let other calls use the state between its slices.
+
+    In one step, that of a long queue would hold up every grant for a tenth of a second.
+    """
+    state = engine.state
+    layout = state.fleet.version, list(state.quotas.names)
+    running = steps(state)
+    while engine.state is state and (state.fleet.version, state.quotas.names) == layout:
+        try:
+            next(running)
+        except StopIteration as stop:
+            result: Result = stop.value
+            return result
+        await asyncio.sleep(_PAUSE_SECONDS)
+    return _finish(steps(engine.state))  # The rows that it has found may be out of date.
+
+
+def _finish[Result](steps: Generator[None, None, Result]) -> Result:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            result: Result = stop.value
+            return result
+
+
 def add_to_queue(
     state: State, response: GetQueueResponse, view: TenantView | None, now_ms: int, supplier: str
-) -> None:
-    """Add the shortages with the longest waits, optionally only those of one supplier."""
+) -> Generator[None]:
+    """Add the shortages with the longest waits, optionally only those of one supplier.
+
+    Only the last slice changes the response.
+    """
     survey = Survey(state, view)
+    yield from survey.examine()
     found = survey.shortages
     row = state.fleet.row(supplier)
     wanted = [each for each in found if not supplier or row in each.supplier_rows]
     listed = sorted(wanted, key=lambda each: found[each].waiters.oldest_ms)[:LINES_MAX]
-    response.shortages.extend(_to_proto(state, survey, each, view, now_ms) for each in listed)
+    lines = []
+    for each in listed:
+        lines.append(_to_proto(state, survey, each, view, now_ms))
+        yield from survey.pause()
+    response.shortages.extend(lines)
     others = survey.by_slot.keys() - {slot for each in listed for slot in found[each].slots}
     response.other_waiting_count = sum(survey.by_slot[slot].requests for slot in others)
 
@@ -63,15 +106,20 @@ def of_request(
     """Return the shortages of a pending or hypothetical request."""
     pending = state.queue.requests.get(queued.request_id)
     survey = Survey(state, view, pending.slot if pending else -1)
+    _finish(survey.examine())
     shortages = survey.of_request(queued)[:LINES_MAX]
     agent = agent_of(state, queued)
     return [_to_proto(state, survey, each, view, now_ms, agent) for each in shortages]
 
 
-def waiting_slots(state: State, view: TenantView | None, shortage_id: str) -> set[int]:
+def waiting_slots(
+    state: State, view: TenantView | None, shortage_id: str
+) -> Generator[None, None, set[int]]:
     """Return the buckets that wait for a shortage, which are none if it is over."""
-    found = Survey(state, view).shortages
-    return {slot for each in found if _identify(each) == shortage_id for slot in found[each].slots}
+    survey = Survey(state, view)
+    yield from survey.examine()
+    found = [each for each in survey.shortages if _identify(each) == shortage_id]
+    return {slot for each in found for slot in survey.waiting_slots(each)}
 
 
 def _identify(shortage: Shortage) -> str:

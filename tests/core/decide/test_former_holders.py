@@ -332,7 +332,7 @@ def test_tenant_learns_that_a_card_is_kept_but_not_by_which_process():
 
     def queue_line(view):
         response = queue_pb2.GetQueueResponse()
-        add_to_queue(harness.state, response, view, harness.now_ms, "")
+        list(add_to_queue(harness.state, response, view, harness.now_ms, ""))
         return response.shortages[0].message
 
     assert queue_line(None).endswith(f"; GPU 0 of node n is withheld until {PYTHON} has left it")

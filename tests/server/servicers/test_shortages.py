@@ -39,7 +39,7 @@ def jobs(count, /, **demand):
 def lines(*commands):
     state = Harness(*FLEET, *commands, replicas=None).state
     response = queue_pb2.GetQueueResponse()
-    shortages.add_to_queue(state, response, None, state.now_ms + 18 * 60_000, "")
+    list(shortages.add_to_queue(state, response, None, state.now_ms + 18 * 60_000, ""))
     return [each.message for each in response.shortages]
 
 
@@ -117,7 +117,7 @@ def test_line_names_the_agent_with_the_most_waiters(monkeypatch, buckets_max, wa
     monkeypatch.setattr(survey, "BUCKETS_MAX", buckets_max)
     state = customers_at_their_limit(bolt=3, dune=3, acme=5, cora=1)
     response = queue_pb2.GetQueueResponse()
-    shortages.add_to_queue(state, response, None, state.now_ms, "")
+    list(shortages.add_to_queue(state, response, None, state.now_ms, ""))
     (line,) = response.shortages
     assert f"{waiting} agents; most from acme; longest 1s" in line.message
 

@@ -80,7 +80,11 @@ Filters = list[tuple[str, Mask]]
 
 
 def find_blocker_sets(
-    state: State, queued: Queued, allowed_nodes: Mask | None = None
+    state: State,
+    queued: Queued,
+    allowed_nodes: Mask | None = None,
+    *,
+    without_changes: bool = False,
 ) -> BlockerSets:
     """Return a request's blocker sets and suggested changes.
 
@@ -90,16 +94,17 @@ def find_blocker_sets(
     if state.recovery.paused_index:
         return BlockerSets((), ())
     if not queued.terms.has_options or queued.reservation_id or allowed_nodes is not None:
-        return _analyze_option(state, queued, allowed_nodes)
+        return _analyze_option(state, queued, allowed_nodes, without_changes)
     analyses = []
     for number, option, demand in request_options(state, queued):
         analysis = (
-            _analyze_option(state, option, None)
+            _analyze_option(state, option, None, without_changes)
             if isinstance(demand, Demand)
             else _unknown_kind_blockers(option, demand)
         )
         analyses.append(_tag_with_alternative(analysis, number))
-    return _any_of(analyses)
+    found = _any_of(analyses)
+    return BlockerSets(found.sets, ()) if without_changes else found
 
 
 def _any_of(analyses: list[BlockerSets]) -> BlockerSets:
@@ -141,7 +146,9 @@ def _unknown_kind_blockers(queued: Queued, kind: str) -> BlockerSets:
     return BlockerSets(((blocker,),), tuple(changes))
 
 
-def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) -> BlockerSets:
+def _analyze_option(
+    state: State, queued: Queued, allowed_nodes: Mask | None, without_changes: bool
+) -> BlockerSets:
     demand = compile_request(state, queued)
     if queued.reservation_id or not isinstance(demand, Demand):
         return BlockerSets((), ())
@@ -154,7 +161,7 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
     choices = split_by_model(state, queued, demand) if allowed_nodes is None else []
     return _any_of(
         [
-            _analyze_choice(state, queued, choice, allowed_nodes)
+            _analyze_choice(state, queued, choice, allowed_nodes, without_changes)
             for _, choice in choices or [(queued, demand)]
         ]
     )
@@ -180,7 +187,7 @@ def _with_conditions(state: State, demand: Demand, change: Change) -> Change:
 
 
 def _analyze_choice(
-    state: State, queued: Queued, demand: Demand, allowed_nodes: Mask | None
+    state: State, queued: Queued, demand: Demand, allowed_nodes: Mask | None, without_changes: bool
 ) -> BlockerSets:
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     sets: list[tuple[Blocker, ...]] = []
@@ -189,7 +196,7 @@ def _analyze_choice(
         sets.append((blocker,))
         changes.append(change)
     if demand.roles:
-        return _analyze_roles(state, queued, demand, changes)
+        return _analyze_roles(state, queued, demand, [] if without_changes else changes)
     providers = provider_shortages(state, demand)
     sets += [(provider_blocker(state, demand, *each),) for each in providers]
     changes += provider_changes(state, demand, providers)
@@ -201,7 +208,8 @@ def _analyze_choice(
     nodes = np.flatnonzero(state.fleet.is_node)
     if demand.node_parts and not _any_passes(filters, nodes):
         sets.append(_min_hitting_set(state, demand, filters, nodes))
-        changes += _smallest_node_change(state, demand, capacity, filters, nodes)
+        if not without_changes:
+            changes += _smallest_node_change(state, demand, capacity, filters, nodes)
     elif demand.node_parts or not providers:
         # Leave out providers if already reported above. Otherwise they also bound the gang size.
         rest = replace(demand, provider_parts=()) if providers else demand
@@ -222,7 +230,7 @@ def _analyze_choice(
             )
             sets.append(named or (Blocker(explain.PROMISED, "", "", 1, 0),))
     needs_a_member = any(each.what == FEWER and each.amount >= members for each in changes)
-    if needs_a_member or _is_unfixable(state, demand):
+    if without_changes or needs_a_member or _is_unfixable(state, demand):
         changes = []
     elif allowed_nodes is None and any(each.what in FLEET_CHANGES for each in changes):
         changes = _cover_whole_run(state, queued, demand, members, changes)

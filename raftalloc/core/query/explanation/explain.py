@@ -138,7 +138,11 @@ def explain(
 
 
 def explain_pending(
-    state: State, request_id: int, view: TenantView | None = None
+    state: State,
+    request_id: int,
+    view: TenantView | None = None,
+    *,
+    without_overtakers: bool = False,
 ) -> Explanation | None:
     """Explain a pending request, or return None if the ID is not pending."""
     pending = state.queue.requests.get(request_id)
@@ -146,7 +150,7 @@ def explain_pending(
         return None
     position = listing.position(state, request_id)
     explanation = _explain_with_quota_context(state, pending.queued, view, position=position)
-    if explanation.verdict != MUST_WAIT or state.recovery.paused_index:
+    if explanation.verdict != MUST_WAIT or state.recovery.paused_index or without_overtakers:
         return explanation
     blockers = explanation.blockers + overtaking_blockers(state, pending)
     return replace(explanation, blockers=blockers)
