@@ -24,13 +24,13 @@ export default {
       return { title: `Allocation ${id}`, content: panel("", loaded(result, () => empty("It was neither live nor waiting at this time."))) };
     }
     const isWaiting = allocation.state === "WAITING";
-    const explanation = queryExplanation(allocation);
-    const explain = (answer) => (answer.decision ? decisionView(answer) : explanationView(answer));
+    const [explanation, preemption] = queryExplanations(allocation);
+    const explain = (answer) => (!answer ? empty("The record of its grant is no longer kept.") : answer.decision ? decisionView(answer) : explanationView(answer));
     return {
       title: `${allocation.granted_ms ? "Allocation" : "Request"} ${id}`,
       badges: badge(allocation.state),
       controls: [request && !isWaiting && h("a.button", { href: allocationUrl(request) }, "Waiting members"), priorityAction(allocation), allocationAction(allocation)],
-      content: h("div.grid", panel("Details", details(allocation)), panel(isWaiting ? "Explanation" : "Decision", loaded(explanation, explain))),
+      content: h("div.grid", panel("Details", details(allocation)), panel(isWaiting ? "Explanation" : "Decision", loaded(explanation, explain)), preemption && panel("Preemption", decisionView(preemption))),
     };
   },
 };
@@ -51,23 +51,29 @@ export function findRequest(id) {
   return [result, result.data?.allocations.find((each) => each.id === Number(id))];
 }
 
-/** Returns the event that queued a request or granted an allocation. */
-function findEvent({ id, index, granted_ms }) {
+/** Queries the event that queued a request or granted an allocation. */
+function queryEvent({ id, index, granted_ms }) {
   const filter = { subject: id, types: [granted_ms ? "Granted" : "Queued"] };
-  return query("events", { from_index: index, page_size: 1, filter }).data?.events[0];
+  return query("events", { from_index: index, page_size: 1, filter });
 }
 
-function queryExplanation(allocation) {
-  if (allocation.state === "WAITING") return queryAt("explain", { request_id: allocation.id });
+/** Returns the query that explains a wait or a grant, and the explanation of any preemption up to the selected time. */
+function queryExplanations(allocation) {
+  if (allocation.state === "WAITING") return [queryAt("explain", { request_id: allocation.id })];
+  // An ID selects the latest decision, or the request of the members that still wait.
   const byId = query("explain", { request_id: allocation.id });
-  // While other members wait, the ID of the first one selects their request.
-  const grant = byId.data && !byId.data.decision && findEvent(allocation);
-  return grant ? query("explain", { event_index: grant.index, event_sequence: grant.sequence }) : byId;
+  const decision = byId.data?.decision;
+  if (!byId.data || (decision && decision.event !== "Preempting")) return [byId];
+  const preemption = decision && !(route.at && decision.at_ms > route.at) && byId.data;
+  const events = queryEvent(allocation);
+  const grant = events.data?.events[0];
+  if (grant) return [query("explain", { event_index: grant.index, event_sequence: grant.sequence }), preemption];
+  return [events.data ? { data: null } : events, preemption];
 }
 
 /** Returns the terms of the request, from its event. */
 function requestFacts(allocation) {
-  const event = findEvent(allocation);
+  const event = queryEvent(allocation).data?.events[0];
   if (!event) return [];
   const detail = JSON.parse(event.detail_json);
   const { gpu_models = [], constraints = [], terms = {} } = detail.wish ?? detail;
@@ -132,9 +138,9 @@ function decisionView(explanation) {
   const candidate = (each) => each?.node_id && [nodeLink(each.node_id), muted(` policy cost ${number(each.cost)}`)];
   return facts([
     [decision.event, fullTime(decision.at_ms)],
-    ["Waited", waited_ms ? duration(waited_ms) : "no"],
+    ["Waited", decision.event !== "Preempting" && (waited_ms ? duration(waited_ms) : "no")],
     ["Never ran", wait && wait.outcome !== "GRANTED" && outcome(wait.outcome)],
-    ["Members that never ran", wait?.withdrawn_count > 0 && [`${wait.withdrawn_count} `, outcome(wait.withdrawn_reason)]],
+    ["Members that never ran", !route.at && wait?.withdrawn_count > 0 && [`${wait.withdrawn_count} `, outcome(wait.withdrawn_reason)]],
     ["First waited for", wait?.cause],
     ["When it was queued", wait?.shortages.length > 0 && wait.shortages.map(({ message }) => h("div", localTimes(message)))],
     ["Policy", words(decision.policy)],

@@ -6,7 +6,7 @@ import { showDialog } from "../widgets/dialog.js";
 import { download } from "../widgets/download.js";
 import { filterBox, filterSelect, rangePicker } from "../widgets/inputs.js";
 import { badge, empty, facts, loaded, muted, notes, panel, stacked, timestamp } from "../widgets/layout.js";
-import { pager, table } from "../widgets/table.js";
+import { pager, serverPage, table } from "../widgets/table.js";
 
 const CHANGES = ["access", "budget", "cluster", "denial", "disclosure", "node", "pool", "price", "queue", "quota", "rate_limit", "reservation"];
 const KINDS = [...CHANGES, "allocation", "rejection"].sort();
@@ -23,7 +23,7 @@ export default {
     const result = query("audit", { ...filter, cursor: after, ...(!kind && { excluded_events: AUTOMATIC }) });
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     const list = ({ records, cursor, has_more, warnings }) => [
-      records.length ? recordTable(records) : empty(has_more ? "No record matches so far. The next page searches further back." : "No record matches."),
+      records.length ? recordTable(serverPage(records, has_more)) : empty(has_more ? "No record matches so far. The next page searches further back." : "No record matches."),
       pager(has_more ? cursor : ""),
       notes(warnings),
     ];

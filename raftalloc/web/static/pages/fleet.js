@@ -6,7 +6,7 @@ import { queryAt } from "../store.js";
 import { cellColor, heatLegend, heatMap } from "../widgets/heat-map.js";
 import { filterBox, filterSelect } from "../widgets/inputs.js";
 import { badge, empty, link, loaded, meter, muted, nodeLink, panel, quotaLink, stacked } from "../widgets/layout.js";
-import { pagedTable, table } from "../widgets/table.js";
+import { excerpt, pagedTable, table } from "../widgets/table.js";
 
 const POOLS_MAX = 50;
 const PROVIDERS_MAX = 1000;
@@ -149,7 +149,7 @@ function providerPanel({ nodes, next_page_after }, { q, pool, state }) {
     .flatMap((node) => Object.entries(node.capacity).map(([kind, capacity]) => ({ node, kind, capacity, used: node.used[kind] ?? 0 })));
   if (!rows.length) return "";
   return panel("Providers", [
-    table(rows, ({ node, kind }) => `${kind} ${node.node_id}`, [
+    table(excerpt(rows, next_page_after), ({ node, kind }) => `${kind} ${node.node_id}`, [
       ["Provider", ({ node }) => nodeLink(node.node_id)],
       ["State", ({ node }) => badge(node.state)],
       ["Kind", ({ kind }) => kind],

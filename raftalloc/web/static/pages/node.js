@@ -5,6 +5,7 @@ import { cardActions, nodeActions, reservationAction } from "../widgets/actions.
 import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, noticeList, panel } from "../widgets/layout.js";
 import { agentLink, allocationTable } from "../widgets/requests.js";
 import { queryShortages, shortageLine } from "../widgets/shortages.js";
+import { excerpt } from "../widgets/table.js";
 
 const ALLOCATIONS_MAX = 1000;
 const DEVICE_UNITS = 1000;
@@ -90,7 +91,7 @@ function allocationList({ allocations, next_page_after }, node) {
   if (!allocations.length && node.allocations_count) return empty("Nothing that you can see runs here.");
   if (!allocations.length) return empty("Nothing runs here.", "raftalloc submit cpu=1 --duration 10m");
   return [
-    allocationTable(allocations, { ofNode: true }),
+    allocationTable(excerpt(allocations, next_page_after), { ofNode: true }),
     next_page_after > 0 && h("p.note", "There are more. Filter the Allocations page by this node to see them all."),
   ];
 }

@@ -9,7 +9,7 @@ import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
 import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
 import { shortageNotices } from "../widgets/shortages.js";
-import { table } from "../widgets/table.js";
+import { firstRows, table } from "../widgets/table.js";
 import { stopReasons, waiterNotices } from "./limits.js";
 import { emptyQueue } from "./queue.js";
 import { rateCharts, spendingTiles } from "./tokens.js";
@@ -69,8 +69,8 @@ export default {
         ]),
         hasFleet && fleet(),
         spending.hasCalls && spendingTiles(spending.use),
-        spending.budgets.length > 0 && panel("Budgets", budgetTable(spending.budgets.slice(0, BUDGET_ROWS), ["Quota", budgetOwner]), spending.budgets.length > BUDGET_ROWS && more("forecast", `All ${number(spending.budgets.length)}`)),
-        spending.workflows.length > 0 && panel("Fullest workflow budgets", budgetTable(spending.workflows.slice(0, WORKFLOW_ROWS), ["Workflow", budgetWorkflow], ["Quota", budgetOwner]), more("workflows", "All workflows")),
+        spending.budgets.length > 0 && panel("Budgets", budgetTable(firstRows(spending.budgets, BUDGET_ROWS), ["Quota", budgetOwner]), spending.budgets.length > BUDGET_ROWS && more("forecast", `All ${number(spending.budgets.length)}`)),
+        spending.workflows.length > 0 && panel("Fullest workflow budgets", budgetTable(firstRows(spending.workflows, WORKFLOW_ROWS), ["Workflow", budgetWorkflow], ["Quota", budgetOwner]), more("workflows", "All workflows")),
         !hasFleet && [recentCalls(last_ms), bottleneck],
         panel("Replicas", loaded(replicas, replicaTable)),
       ],
@@ -218,7 +218,7 @@ function topBottleneck({ bottlenecks: [top, ...others] }) {
 
 function queueHead({ rows }) {
   if (!rows.length) return emptyQueue();
-  return table(rows.slice(0, QUEUE_ROWS).map((row) => row.request), rowKey, [
+  return table(firstRows(rows.map((row) => row.request), QUEUE_ROWS), rowKey, [
     ["ID", (request) => allocationLink(request.id, request.state)],
     ["Agent", (request) => agentLink(request.agent_id)],
     ["Resources", demand],

@@ -8,7 +8,7 @@ import { filterBox } from "../widgets/inputs.js";
 import { allocationLink, allocationUrl, badge, empty, loaded, muted, noticeList, panel, quotaLink, stacked } from "../widgets/layout.js";
 import { RANGE_BASIS, agentLink, demand, estimatedStart, mainReason, waited } from "../widgets/requests.js";
 import { allHoldersLink, holderTable, queryShortages, shortageLine } from "../widgets/shortages.js";
-import { pager, table } from "../widgets/table.js";
+import { pager, serverPage, table } from "../widgets/table.js";
 import { waiterNotices } from "./limits.js";
 
 const OVERDUE = 5;
@@ -25,7 +25,7 @@ export default {
     const assumptions = estimates.data?.assumptions ?? [];
     const hasRange = estimates.data?.rows.map((row) => row.request.estimate.likely?.median_ms > 0) ?? [];
     const list = ({ rows, next_page_after }) => [
-      rows.length ? queueTable(rows, explanations, estimates) : q || shortage ? empty("No waiting request matches.") : emptyQueue("raftalloc submit cpu=4 --wait 1h"),
+      rows.length ? queueTable(serverPage(rows, next_page_after), explanations, estimates) : q || shortage ? empty("No waiting request matches.") : emptyQueue("raftalloc submit cpu=4 --wait 1h"),
       pager(next_page_after),
       hasRange.includes(true) && h("p.footnote", RANGE_BASIS),
       assumptions.length > 0 && hasRange.includes(false) && h("p.footnote", `Estimates without a range assume that ${localTimes(assumptions.join("; "))}.`),

@@ -6,7 +6,7 @@ import { actionButton, obstacle } from "../widgets/actions.js";
 import { budgetLegend, budgetNotices, budgetOwner, budgetTable, budgetWorkflow, holderPanels, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { empty, facts, fullTime, loaded, muted, noticeList, panel, stacked } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
-import { table } from "../widgets/table.js";
+import { excerpt, table } from "../widgets/table.js";
 import { quotaBadges, usageColumns, usageLegend, withFleetCapacity } from "./quotas.js";
 import { spendingTiles } from "./tokens.js";
 
@@ -43,7 +43,7 @@ export default {
         (quota.kinds.length > 0 || !hasCalls) && panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
         panel("Budgets", budgets(name, applicable), applicable.length > 0 && budgetLegend()),
         holderPanels(name, applicable),
-        quota.workflows_count > 0 && panel("Workflow budgets", budgetTable(quota.workflow_budgets, ["Workflow", budgetWorkflow]), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
+        quota.workflows_count > 0 && panel("Workflow budgets", budgetTable(excerpt(quota.workflow_budgets, quota.workflows_count > new Set(quota.workflow_budgets.map(({ workflow }) => workflow)).size), ["Workflow", budgetWorkflow]), muted(`${count(quota.workflows_count, "workflow")}, largest share first`)),
         holderPanels(name, workflowBudgets(quota)),
         panel("Settings", settingList(quota, settings, listing)),
       ],

@@ -3,6 +3,7 @@ import { DAY, count, matches, number, sum } from "../format.js";
 import { periodAt, query, queryAt } from "../store.js";
 import { empty, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { allocationTable, endedTable, rowKey, workflowLink } from "../widgets/requests.js";
+import { excerpt } from "../widgets/table.js";
 import { findAllocation, findRequest } from "./allocation.js";
 import { unstartedPanel } from "./allocations.js";
 import { reservationIds } from "./reservations.js";
@@ -40,12 +41,12 @@ export default {
       names("Pools", "fleet", pools?.pools.map((pool) => pool.spec.name), (pool) => link("fleet", { pool }, pool)),
       gpuModels(q, fleet?.gpus ?? [], models.data?.gpu_models ?? []),
       names("Quotas", "quotas", quotas.data?.quotas.map((quota) => quota.agent_type), quotaLink),
-      names("Workflows", "workflows", workflows.data?.rows.map(({ name }) => name), workflowLink),
+      names("Workflows", "workflows", workflows.data?.rows.map(({ name }) => name), (name) => workflowLink(name)),
       names("API callers", "cost", callers.data?.groups.map(({ name }) => name), (agent) => link("cost", { agent, by: "model" }, agent), { by: "agent" }),
       names("Reservations", "reservations", reservations?.reservations.flatMap((each) => [each.name, each.workflow_id, ...reservationIds(each).filter((id) => id === q)]), (name) => link("reservations", { q: name }, name)),
       names("Rate limits", "limits", limits?.limits.map(({ limit }) => limit.name), (name) => link("limits", { q: name }, name)),
-      allocations.length > 0 && panel("Allocations", allocationTable(allocations), allocations.length >= RESULTS_MAX && link("allocations", { q }, "All")),
-      ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(ended.data.rows.slice(0, RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
+      allocations.length > 0 && panel("Allocations", allocationTable(excerpt(allocations, held.data?.next_page_after)), allocations.length >= RESULTS_MAX && link("allocations", { q }, "All")),
+      ended.data?.rows.length > 0 && panel("Ended in the last day", endedTable(excerpt(ended.data.rows.slice(0, RESULTS_MAX), ended.data.next_page_before || ended.data.rows.length > RESULTS_MAX)), link("allocations", { q, state: "ended" }, "All")),
       unstartedPanel("Never ran, in the last day", unstarted.data),
     ];
     const isLoading = [...results, quotas, models, providers, held, lookup, requestLookup, workflows, callers, ended, unstarted].some((result) => result.data === undefined && !result.error);

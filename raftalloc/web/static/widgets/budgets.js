@@ -5,7 +5,7 @@ import { HOUR, budget, count, duration, percent, relative, words } from "../form
 import { now, route } from "../router.js";
 import { query } from "../store.js";
 import { allocationLink, legend, link, meter, moment, muted, panel, quotaLink, sentence, stacked } from "./layout.js";
-import { agentLink } from "./requests.js";
+import { agentLink, workflowLink } from "./requests.js";
 import { table } from "./table.js";
 
 export const COST_SCALE = 1e9;
@@ -34,7 +34,7 @@ export const budgetOwner = (row) => (row.isHidden ? h("bdi.name", row.quota) : q
 const workflowId = (name) => name.replace(/ \(tenant .*\)$/, "");
 
 export const budgetWorkflow = ({ workflow }) =>
-  [NO_WORKFLOW, "(others)"].includes(workflowId(workflow)) ? h("bdi.name", workflow) : link("workflow", { id: workflowId(workflow) }, workflow);
+  [NO_WORKFLOW, "(others)"].includes(workflowId(workflow)) ? h("bdi.name", workflow) : workflowLink(workflowId(workflow), workflow);
 
 export const budgetPeriod = ({ period, length_ms }) => ({ ROLLING: duration(length_ms), LIFETIME: "workflow" })[period] ?? words(period);
 

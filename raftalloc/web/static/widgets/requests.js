@@ -33,7 +33,8 @@ const VERDICTS = {
 };
 
 export const agentLink = (id) => link("allocations", { agent_id: id }, id);
-export const workflowLink = (id) => id && link("workflow", { id }, id);
+/** A workflow's page shows only the present, so at a past time the link lists its work of that time. */
+export const workflowLink = (id, text = id) => id && (route.at ? link("allocations", { workflow_id: id }, text) : link("workflow", { id }, text));
 export const job = ({ labels = {} }) =>
   labels["run.user"] && h("span", h("bdi", labels["run.user"]), ": ", h("bdi", [labels["run.program"], labels["run.script"]].filter(Boolean).join(" ")));
 export const rowKey = (allocation) => `${allocation.id} ${allocation.state === "WAITING"}`;
@@ -110,12 +111,13 @@ export function gpuIdle({ devices, state, gpu_idle_ms }) {
   return gpu_idle_ms ? duration(Math.max(gpu_idle_ms, 1000)) : "no";
 }
 
-export function allocationTable(allocations, { ofNode = false } = {}) {
+/** `isPaged` shows one page of the list at a time. */
+export function allocationTable(allocations, { ofNode = false, isPaged = ofNode } = {}) {
   const end = (row) => {
     const [endMs, outage] = findEnd(row);
     return stacked(moment(endMs), outage && h("span", { title: `The ${outage.cause} of ${outage.node_id}` }, outage.cause));
   };
-  return (ofNode ? pagedTable : table)(allocations, rowKey, [
+  return (isPaged ? pagedTable : table)(allocations, rowKey, [
     ["ID", (row) => allocationLink(row.id, row.state)],
     ["State", (row) => badge(row.state)],
     ["Agent", (row) => stacked(agentLink(row.agent_id), workflowLink(row.workflow_id) || job(row))],

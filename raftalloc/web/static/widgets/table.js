@@ -3,6 +3,8 @@
 // Each column is [title, cell, class, sort value]. The class is `number`, `wide`, `demand`,
 // `meter-cell` or `actions`. The sort value defaults to the `data-sort` of an element in the cell,
 // then to its number or text.
+//
+// A sort covers all rows. So a table has no order to choose if its rows are an `excerpt`.
 
 import { h } from "../dom.js";
 import { number } from "../format.js";
@@ -12,12 +14,27 @@ const PAGE_ROWS = 50;
 const FITS = ["tight", "wrapped"];
 const TEXT_ORDER = new Intl.Collator("en", { numeric: true });
 
-export const table = (rows, key, columns) => draw(sorted(rows, columns), key, columns, sortLink(route.params.after));
+const excerpts = new WeakSet();
+
+/** Marks rows as only a part of their list, if there are more. */
+export function excerpt(rows, hasMore) {
+  const copy = [...rows];
+  if (hasMore) excerpts.add(copy);
+  return copy;
+}
+
+/** Returns the start of a list. */
+export const firstRows = (rows, limit) => excerpt(rows.slice(0, limit), rows.length > limit);
+
+/** Marks a page from the server, unless it is the only one. `next` is as for `pager`. */
+export const serverPage = (rows, next) => excerpt(rows, next || route.params.after);
+
+export const table = (rows, key, columns) => draw(sorted(rows, columns), key, columns, !excerpts.has(rows) && sortLink(route.params.after));
 
 /** Sorts all rows, and shows one page of them. `above` can add a view of the same page. */
 export function pagedTable(rows, key, columns, above) {
   const [page, links] = cut(sorted(rows, columns));
-  return [above?.(page), draw(page, key, columns, sortLink("")), links];
+  return [above?.(page), draw(page, key, columns, !excerpts.has(rows) && sortLink("")), links];
 }
 
 /** A table in a fixed order, for dialogs. */
@@ -30,7 +47,7 @@ export function paged(rows, view) {
 }
 
 /** Links to the first and next pages. `next` is the next value of the `after` parameter. */
-export function pager(next, label = route.params.sort && "Sorted within this page") {
+export function pager(next, label = "") {
   const { after } = route.params;
   if (!next && !after) return "";
   return h(
@@ -83,7 +100,7 @@ const sortLink = (after) => (title, style) => {
 /** Rows without a value come last in both directions. */
 function sorted(rows, columns) {
   const column = columns.find((each) => each && direction(each[0]));
-  if (!column) return rows;
+  if (!column || excerpts.has(rows)) return rows;
   const [title, cell, style, valueOf = (row) => shownValue(h("td", cell(row)), style)] = column;
   const sign = direction(title) === "ascending" ? 1 : -1;
   const isMissing = (value) => value == null || value === "" || value === "–";
