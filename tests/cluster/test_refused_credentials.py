@@ -14,7 +14,7 @@ from raftalloc.client.rpc.multiplex import CallStream
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Unauthenticated
 from raftalloc.security.serials import read_serial_and_expiry
-from tests.cluster.support import issue_client_files
+from tests.cluster.support import authority_of, issue_client_files
 from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -58,6 +58,10 @@ class Idler:
         assert len(self.streams) == opened
 
 
+def serial_of(files):
+    return read_serial_and_expiry(Path(files.certificate).read_bytes())[0]
+
+
 async def restart(cluster):
     await cluster.stop_replicas()
     cluster.start()
@@ -85,8 +89,7 @@ def test_idle_client_stops_offering_refused_credentials(tmp_path, monkeypatch, c
                 if credential == "token":
                     await admin.revoke_token(issued.id)
                 else:
-                    serial, _ = read_serial_and_expiry(Path(files.certificate).read_bytes())
-                    await admin.revoke_certificate(serial)
+                    await admin.revoke_certificate(serial_of(files))
             async with idler.client:
                 await restart(cluster)
                 await idler.wait_quiet()
@@ -95,7 +98,7 @@ def test_idle_client_stops_offering_refused_credentials(tmp_path, monkeypatch, c
                 if credential == "token":  # Closing must not offer it either.
                     monkeypatch.setattr(idler.client._caller, "close_sessions", pytest.fail)
                 else:
-                    issue_client_files(cluster, "eve")
+                    authority_of(cluster).issue_client("eve", force=True)
                     await until(idler.receives_members)
                     assert (await idler.client.access.who_am_i()).principal == "eve"
 

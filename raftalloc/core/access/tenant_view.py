@@ -28,6 +28,10 @@ class TenantView:
         self.principal = principal
         self._covered: dict[str, bool] = {}
 
+    def renewed(self) -> TenantView:
+        """Return the same view without its caches, for use after the state has changed."""
+        return TenantView(self.state, self.scope, self.principal, self.index)
+
     def sees_quota(self, name: str) -> bool:
         if name not in self._covered:
             self._covered[name] = self._covers(name)

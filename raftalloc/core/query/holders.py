@@ -37,7 +37,7 @@ from raftalloc.core.state.root import State
 HOLDERS_MAX: Final = 3
 PENDING_CHECKED_MAX: Final = 10_000
 """Bounds the search for a deadlock to the oldest pending requests."""
-_SAMPLE_ROWS: Final = 1_024
+_SAMPLE_ROWS: Final = 512
 _LIMIT_CHECK_COST: Final = 40
 """In microseconds."""
 _AMOUNT_MAX: Final = (1 << 63) - 1
@@ -207,9 +207,9 @@ def _sum_by(groups: Column, amounts: Column) -> Column:
 
 def all_holders_wait(state: State, shortage: Shortage) -> bool:
     """Return whether a kind or a count has holders, and each has a pending request for more of it."""
-    # Usually some holder has no pending request at all, and the first rows show one.
-    is_large = state.allocations.table.high_water > _SAMPLE_ROWS
-    if is_large and not _all_have_requests(state, _holder_ids(state, shortage, _SAMPLE_ROWS)):
+    # Usually some holder has no pending request at all, and a sample of the rows shows one.
+    step = state.allocations.table.high_water // _SAMPLE_ROWS
+    if step > 1 and not _all_have_requests(state, _holder_ids(state, shortage, step)):
         return False
     work.spend(scan_cost(state))
     holders = _holder_ids(state, shortage)
@@ -219,8 +219,8 @@ def all_holders_wait(state: State, shortage: Shortage) -> bool:
     return bool(np.isin(holders, waiting).all())
 
 
-def _holder_ids(state: State, shortage: Shortage, first_rows: int = 0) -> Column:
-    rows, _ = _holdings(state, shortage, None, first_rows)
+def _holder_ids(state: State, shortage: Shortage, step: int = 1) -> Column:
+    rows, _ = _holdings(state, shortage, None, step)
     return np.flatnonzero(np.bincount(state.allocations.table.columns["agent"][rows]))
 
 
@@ -297,15 +297,15 @@ def _exceeds_agent_limit(state: State, queued: Queued) -> bool:
 
 
 def _holdings(
-    state: State, shortage: Shortage, view: TenantView | None, first_rows: int = 0
+    state: State, shortage: Shortage, view: TenantView | None, step: int = 1
 ) -> tuple[Column, Column]:
     """Return the rows of the visible allocations that add to a shortage, and their amounts.
 
-    `first_rows` limits the scan to the start of the table.
+    A `step` above 1 scans only a sample of the table.
     """
     table = state.allocations.table
     columns = table.columns
-    used = slice(first_rows or table.high_water)
+    used = slice(0, table.high_water, step)
     amounts = _amounts(state, shortage, used)
     mask = amounts > 0
     if shortage.quota:
@@ -319,7 +319,7 @@ def _holdings(
     if view is not None:
         mask &= view.allocation_mask(used)
     rows = np.flatnonzero(mask)
-    return rows, amounts[rows]
+    return rows * step, amounts[rows]
 
 
 def _amounts(state: State, shortage: Shortage, used: slice) -> Column:
@@ -329,10 +329,11 @@ def _amounts(state: State, shortage: Shortage, used: slice) -> Column:
     if not shortage.kind:
         return np.minimum(columns["amounts"][used, 0], 1)
     kind = state.kinds.column(shortage.kind)
-    amounts = np.zeros(used.stop, np.int64)
+    amounts = np.zeros(len(range(0, used.stop, used.step)), np.int64)
     if kind >= 0 and kind not in state.kinds.supplied_columns():  # Only quotas count it.
-        owners, kinds, parts = charged_columns(state, np.flatnonzero(columns["amounts"][used, 0]))
-        np.add.at(amounts, owners[kinds == kind], parts[kinds == kind])
+        rows = np.flatnonzero(columns["amounts"][used, 0]) * used.step
+        owners, kinds, parts = charged_columns(state, rows)
+        np.add.at(amounts, owners[kinds == kind] // used.step, parts[kinds == kind])
         return amounts
     for position in range(int(columns["kind_count"][used].max(initial=0))):
         counts = columns["kinds"][used, position] == kind
@@ -341,9 +342,9 @@ def _amounts(state: State, shortage: Shortage, used: slice) -> Column:
         amounts += columns["amounts"][used, position] * counts
     if any(shortage.cards):
         rows = np.flatnonzero(amounts)
-        is_model = state.fleet.installed_mask(*shortage.cards)[columns["node"][rows]]
-        is_held = (columns["devices"][rows][:, None] >> np.arange(is_model.shape[1])) & 1
-        amounts[rows] = (is_held * is_model).sum(axis=1) * columns["device_amount"][rows]
+        is_model = state.fleet.installed_mask(*shortage.cards)[columns["node"][used][rows]]
+        is_held = (columns["devices"][used][rows][:, None] >> np.arange(is_model.shape[1])) & 1
+        amounts[rows] = (is_held * is_model).sum(axis=1) * columns["device_amount"][used][rows]
     return amounts
 
 

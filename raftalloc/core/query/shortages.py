@@ -89,7 +89,7 @@ class Survey:
     def examine(self) -> Generator[None]:
         """Find the shortages, and yield between the slices of a long queue.
 
-        Allocations and requests may change at a yield, but not the suppliers or the quota tree.
+        The state may change at a yield, except for `fleet.version`.
         """
         behind = []
         for slots in batched(self._heads, _SLICE_BUCKETS, strict=False):

@@ -120,10 +120,9 @@ def for_pending(
         return None
     queued = state.queue.requests[request_id].queued
     if without_changes:
-        analysis = find_blocker_sets(state, queued, without_changes=True)
-    else:
-        analysis = _analyze(state, queued)
-    return _respond(state, queued, result, analysis, index)
+        causes = find_blocker_sets(state, queued, without_changes=True)
+        return _respond(state, queued, result, causes, index)
+    return _respond(state, queued, result, _analyze(state, queued), index)
 
 
 def _respond(

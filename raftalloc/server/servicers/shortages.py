@@ -57,9 +57,9 @@ async def run_in_slices[Result](
     In one step, that of a long queue would hold up every grant for a tenth of a second.
     """
     state = engine.state
-    layout = state.fleet.version, list(state.quotas.names)
+    fleet_version = state.fleet.version
     running = steps(state)
-    while engine.state is state and (state.fleet.version, state.quotas.names) == layout:
+    while engine.state is state and state.fleet.version == fleet_version:
         try:
             next(running)
         except StopIteration as stop:
@@ -93,7 +93,7 @@ def add_to_queue(
     listed = sorted(wanted, key=lambda each: found[each].waiters.oldest_ms)[:LINES_MAX]
     lines = []
     for each in listed:
-        lines.append(_to_proto(state, survey, each, view, now_ms))
+        lines.append(_to_proto(state, survey, each, view and view.renewed(), now_ms))
         yield from survey.pause()
     response.shortages.extend(lines)
     others = survey.by_slot.keys() - {slot for each in listed for slot in found[each].slots}

@@ -1,10 +1,15 @@
 """One line says what is short, who holds it and how long others have waited."""
 
+import asyncio
+from itertools import islice
+from types import SimpleNamespace
+
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2
-from raftalloc.core.model.commands import HIGH, Cordon
+from raftalloc.core.model.commands import HIGH, Cordon, DeleteQuota
 from raftalloc.core.model.scheduling.placement_spec import PlacementSpec
+from raftalloc.core.query import holders as holder_scans
 from raftalloc.core.query import shortages as survey
 from raftalloc.core.query.explanation.explain import explain_pending
 from raftalloc.core.query.explanation.overtaking import OVERTAKEN
@@ -120,6 +125,87 @@ def test_line_names_the_agent_with_the_most_waiters(monkeypatch, buckets_max, wa
     list(shortages.add_to_queue(state, response, None, state.now_ms, ""))
     (line,) = response.shortages
     assert f"{waiting} agents; most from acme; longest 1s" in line.message
+
+
+@pytest.mark.parametrize("change", ["nothing", "queue", "fleet"])
+def test_long_survey_lets_the_state_change_between_its_slices(monkeypatch, change):
+    monkeypatch.setattr(survey, "UNSLICED_BUCKETS_MAX", 0)
+    monkeypatch.setattr(survey, "_SLICE_BUCKETS", 1)
+    waiting = [allocate(f"t{n}", cpu=1000 * n, wait_ms=HOUR_MS) for n in range(1, 5)]
+    harness = Harness(node("box", cpu=4000), allocate("holder", cpu=4000), *waiting, replicas=None)
+    engine = SimpleNamespace(state=harness.state)
+    changes = {
+        "nothing": [],
+        "queue": jobs(1, cpu=500),
+        "fleet": [node("tiny", cpu=1)],
+    }
+
+    def read(state, response):
+        return shortages.add_to_queue(state, response, None, 0, "")
+
+    async def scenario():
+        before, sliced, after = (queue_pb2.GetQueueResponse() for _ in range(3))
+        list(read(harness.state, before))
+        task = asyncio.create_task(shortages.run_in_slices(engine, lambda now: read(now, sliced)))
+        await asyncio.sleep(0)
+        assert not task.done()
+        for command in changes[change]:
+            harness.submit(command)
+        await task
+        list(read(harness.state, after))
+        assert before.shortages
+        assert (before == after) == (change == "nothing")
+        assert sliced == (after if change == "fleet" else before)
+
+    asyncio.run(scenario())
+
+
+def test_sliced_survey_outlives_its_quota_and_its_requests(monkeypatch):
+    monkeypatch.setattr(survey, "UNSLICED_BUCKETS_MAX", 0)
+    monkeypatch.setattr(survey, "_SLICE_BUCKETS", 1)
+    brief = {"agent_type": "team", "wait_ms": 1000}
+    for slices in range(1, 4):
+        harness = Harness(
+            node("box", cpu=9000), set_quota("team", limits={"cpu": 2}), replicas=None
+        )
+        harness.submit(allocate("holder", agent_type="team", cpu=2000, duration_ms=30_000))
+        harness.submit(allocate("a", cpu=1000, **brief), allocate("b", cpu=2000, **brief))
+        response = queue_pb2.GetQueueResponse()
+        steps = shortages.add_to_queue(harness.state, response, None, 0, "")
+        assert len(list(islice(steps, slices))) == slices
+        harness.advance(60_000)
+        harness.submit(DeleteQuota("team"))
+        assert harness.state.quotas.row("team") < 0
+        list(steps)
+        assert [each.quota for each in response.shortages] == ["team"]
+
+
+def test_sliced_survey_forgets_a_bucket_that_has_emptied(monkeypatch):
+    monkeypatch.setattr(survey, "UNSLICED_BUCKETS_MAX", 0)
+    harness = Harness(node("box", cpu=4000), allocate("holder", cpu=4000), replicas=None)
+    harness.submit(allocate("brief", cpu=1000, wait_ms=1000), *jobs(1, cpu=2000))
+    found = survey.Survey(harness.state, None)
+    steps = found.examine()
+    harness.advance(60_000)
+    list(steps)
+    (shortage,) = found.shortages
+    (pending,) = harness.state.queue.requests.values()
+    assert list(found.waiting_slots(shortage)) == [pending.slot]
+
+
+@pytest.mark.parametrize("demand", [{"cpu": 1000}, A100])
+@pytest.mark.parametrize("idle_holder", [None, 0, 3])
+def test_sample_of_holders_does_not_change_the_search_for_a_deadlock(
+    monkeypatch, demand, idle_holder
+):
+    monkeypatch.setattr(holder_scans, "_SAMPLE_ROWS", 2)
+    harness = Harness(node("box", ("A100",) * 6, cpu=6000), replicas=None)
+    harness.submit(*(allocate(f"a{n}", **demand) for n in range(6)))
+    waiters = (n for n in range(6) if n != idle_holder)
+    harness.submit(*(allocate(f"a{n}", wait_ms=HOUR_MS, **demand) for n in waiters))
+    cards = (demand.get("gpu_models", ()), (), ())
+    shortage = holder_scans.Shortage(next(iter(demand)), cards=cards)
+    assert holder_scans.all_holders_wait(harness.state, shortage) == (idle_holder is None)
 
 
 def test_explanation_counts_only_the_waiters_of_its_agent():

@@ -40,6 +40,7 @@ def test_omitting_the_changes_keeps_the_causes(size):
     assert full.sets
     full.ClearField("changes")
     assert for_pending(harness.state, request_id, 0, without_changes=True) == full
+    assert for_pending(harness.state, request_id, 0, without_overtakers=True).sets == full.sets
 
 
 def test_remedy_names_the_requests_ahead_and_behind():
