@@ -26,6 +26,8 @@ from raftalloc.core.model.events import (
     ReservationMade,
     SpendingAdjusted,
 )
+from raftalloc.core.model.rejections import MODEL_NOT_ALLOWED, UNPRICED_MODEL
+from raftalloc.core.model.throttling.throttle import AcquirePermit, DrawRate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -59,6 +61,8 @@ _TARGET_FIELDS: Final = (
 """The command fields that can name the object of a rejection, best first."""
 _CANCELLING_COMMANDS: Final = ("CancelReservation", "Terminate")
 """These name a reservation by the ID that its owner knows, which may not be that of its bookings."""
+_MODEL_CODES: Final = (MODEL_NOT_ALLOWED, UNPRICED_MODEL)
+_CALLER_FIELDS: Final = ("model", "agent_id", "agent_type", "workflow_id")
 _CHUNK: Final = 256
 """Events of a large block that are decoded at a time."""
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
@@ -238,6 +242,10 @@ class _Commands:
             command = self._envelopes[cause].command
             if isinstance(command, Terminate):
                 return {"operator_reason": command.reason}
+        if isinstance(event, Refused) and event.code in _MODEL_CODES and cause != SETTLED:
+            command = self._envelopes[cause].command
+            if isinstance(command, DrawRate | AcquirePermit):
+                return {name: getattr(command.caller, name) for name in _CALLER_FIELDS}
         return {}
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import analytics_pb2, quotas_pb2, throttle_pb2
 from raftalloc.client.client import call_timeout
+from raftalloc.client.model.balance_warnings import check_balances
 from raftalloc.client.model.rate_limits import covers_everyone
 from raftalloc.core.model.quotas import periods
 from raftalloc.core.model.rejections import UNKNOWN_RATE_LIMIT
@@ -19,7 +20,7 @@ from raftalloc.core.model.throttling.throttle import (
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Mapping
+    from collections.abc import AsyncIterator, Mapping
 
     from raftalloc.client.client import Client
 
@@ -58,7 +59,7 @@ async def read_quotas(client: Client) -> Quotas:
 async def check_budgets(client: Client, before: Quotas, after: Quotas) -> list[str]:
     """Return warnings about the budgets that a change has set or removed."""
     warnings = [
-        each for name in sorted(after) for each in _check_balances(before.get(name), after[name])
+        each for name in sorted(after) for each in check_balances(before.get(name), after[name])
     ]
     # A report may take minutes. Here, all of them share the time of one ordinary call.
     deadline = asyncio.get_running_loop().time() + call_timeout(client)
@@ -68,27 +69,6 @@ async def check_budgets(client: Client, before: Quotas, after: Quotas) -> list[s
             for provider in await _covered_providers(client, quota, removed, deadline):
                 warnings += await _check_admission(client, provider, quota)
     return warnings
-
-
-def _check_balances(
-    before: quotas_pb2.QuotaUsage | None, after: quotas_pb2.QuotaUsage
-) -> Iterator[str]:
-    """Yield a warning for each new or changed budget that is incomplete or has nothing left."""
-    unchanged = [*before.allowance.budgets, *before.allowance.workflow_budgets] if before else []
-    for balance in (*after.budgets, *after.workflow_budgets):
-        if balance.budget in unchanged:
-            continue
-        owner = f"workflow {balance.workflow} in " if balance.workflow else ""
-        subject = f"the {balance.budget.kind} budget of {owner}{after.agent_type}"
-        if balance.is_incomplete:
-            yield f"{subject} is in force, but its balance is incomplete until the rollups have caught up"
-        elif ids := ", ".join(map(str, balance.spared_allocation_ids)):
-            yield (
-                f"{subject} is already spent or committed, so it refuses new work; work without a "
-                f"duration goes on for now (allocations {ids}); with `,preempt`, a spent budget ends all work"
-            )
-        elif balance.left_unit_s <= 0 and not balance.workflow:
-            yield f"{subject} is already spent in this period"
 
 
 @contextlib.asynccontextmanager

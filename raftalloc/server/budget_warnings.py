@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterable, Iterator
 from difflib import SequenceMatcher
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftalloc.core import work
@@ -22,6 +23,7 @@ from raftalloc.core.quota.spending import held_for_calls
 from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
+from raftalloc.server.model_warnings import describe_empty_lists, find_nested_lists
 
 WARNINGS_MAX: Final = 100
 _COMPARISONS_MAX: Final = 100
@@ -53,9 +55,18 @@ class BudgetWatch:
         self._now_ms = state.now_ms
         self._shortfalls = dict(_find_shortfalls(state))
         self._spent = dict(_find_spending(state, scope))
+        self._model_lists = find_nested_lists(state)
         self._defined = set(_defined_quotas(state)) if self._spent else set()
 
     def describe(self, state: State) -> list[str]:
+        """Return the warnings about budgets, and about the quotas that are left without a model."""
+        empty = describe_empty_lists(state, self._model_lists, self._scope)
+        shown = list(islice(empty, WARNINGS_MAX))
+        if next(empty, None):
+            shown.append("this change leaves more quotas no model to call")
+        return self._describe_budgets(state) + shown
+
+    def _describe_budgets(self, state: State) -> list[str]:
         """Return a warning for each budget that is newly overcommitted, or removed with its spending."""
         warnings = list(self._describe_overcommitted(state))
         lost = [each for each in work.counted(self._spent, 2) if not _has_budget(state, *each)]

@@ -102,6 +102,7 @@ _QUERIES: Final = {
     "ended": Query(workflows.list_ended, REPORT_SECONDS),
     "workflows": Query(workflows.list_workflows, REPORT_SECONDS),
     "work": Query(workflows.describe_work, DETAIL_SECONDS),
+    "workflow_calls": Query(workflows.describe_calls, DETAIL_SECONDS),
     "unstarted": Query(workflows.find_unstarted, REPORT_SECONDS),
     "tokens": Query(tokens.summarize_use, REPORT_SECONDS),
     "explain": Query(

@@ -4,12 +4,12 @@ The form is a flat table of texts, keyed like `weight` or `limits/cpu`. The page
 texts that changed, so the other settings are kept.
 """
 
-from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.handles.budget_names import check_budget_names
+from raftalloc.client.handles.budget_preview import preview_quota
 from raftalloc.client.model.budgets import (
     Budget,
     budget_key,
@@ -24,7 +24,7 @@ from raftalloc.client.model.quotas import definition_from_usage
 from raftalloc.client.model.removals import NONE
 from raftalloc.client.stubs import quotas
 from raftalloc.core.model.quantities import base_kind, format_quantity
-from raftalloc.core.model.quotas.periods import format_unit_seconds, is_token_kind
+from raftalloc.core.model.quotas.periods import is_token_kind
 from raftalloc.core.model.resources.custom_kinds import is_custom_kind
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.values.kinds import check_registered
@@ -80,11 +80,12 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
 
 
 async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object]:
-    """Return `(setting, before, after)` for each change, the new bounds that usage exceeds, and other notes."""
+    """Return `(setting, before, after)` for each change, the new limits that usage exceeds, and the cluster's warnings."""
     request, before = await _prepare(client, arguments)
     await _check_parent(client, request.nodes[0], before)
     await _check_kinds(client, request.nodes[0])
-    notes = await check_budget_names(client, request.nodes)
+    notes = await preview_quota(client, request.nodes[0], before)
+    notes += await check_budget_names(client, request.nodes)
     if before is None:
         changes = [row[1:] for row in diff_quotas(request, {})]
         return {"changes": changes, "warnings": [], "notes": notes}
@@ -145,13 +146,6 @@ def _find_excess(quota: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> I
                 yield f"{kind}: {used} in use, above the new {name} of {allowed}"
     if rules.HasField("allocations_max") and usage.allocations_count > rules.allocations_max:
         yield f"allocations: {usage.allocations_count} live, above the new limit of {rules.allocations_max}"
-    for budget, account in product(rules.budgets, usage.budgets):
-        kind = budget.kind
-        amount = budget.amount_unit_s
-        is_same = (kind, budget.period) == (account.budget.kind, account.budget.period)
-        if is_same and account.spent_unit_s > amount:
-            spent, allowed = (format_unit_seconds(kind, n) for n in (account.spent_unit_s, amount))
-            yield f"{kind}: {spent} spent, above the new budget of {allowed}"
 
 
 async def apply_edit(client: Client, arguments: Arguments) -> quotas_pb2.ApplyQuotasResponse:

@@ -22,7 +22,7 @@ _STEPS_MS: Final = (
     *(hours * HOUR_MS for hours in (1, 2, 6, 12, 24)),
 )
 _FILTERS: Final = ("provider", "workflow", "team", "agent_type", "agent")
-_MINUTES_KEPT_MS: Final = 7 * DAY_MS
+MINUTES_KEPT_MS: Final = 7 * DAY_MS
 
 
 async def summarize_use(client: Client, arguments: Arguments) -> dict[str, object]:
@@ -66,7 +66,7 @@ async def summarize_use(client: Client, arguments: Arguments) -> dict[str, objec
     if filters["workflow"]:
         await _narrow_to_calls(client, request)
     least_ms = ((request.until_ms or totals.until_ms) - request.from_ms) // STEPS_MAX
-    if totals.until_ms - request.from_ms >= _MINUTES_KEPT_MS:
+    if totals.until_ms - request.from_ms >= MINUTES_KEPT_MS:
         least_ms = max(least_ms, HOUR_MS)
     request.step_ms = next((step for step in _STEPS_MS if step >= least_ms), DAY_MS)
     return result | await _read_series(client, request, names)

@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.analytics.rollups.measures import DAY_MS
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.api.json_form import to_json
 from raftalloc.api.v1 import allocator_pb2, events_pb2, rollups_pb2, types_pb2
 from raftalloc.core.model import rejections
@@ -16,6 +16,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.values.times import iso_time
 from raftalloc.web.arguments import parse_message, take_text
 from raftalloc.web.history import resolve_start
+from raftalloc.web.tokens import MINUTES_KEPT_MS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,6 +28,9 @@ ROWS_MAX: Final = 1_000
 TIMELINE_CALLS_MAX: Final = 4
 HISTORY_CALLS_MAX: Final = 4
 AGENTS_MAX: Final = 20
+CONFIRMED_MAX: Final = 50
+CALLING_MS: Final = 5 * MINUTE_MS
+"""A call has no start or end of a workflow, so one that has called this recently counts as live."""
 _MEASURES: Final = ("grants", "allocations", "waiting", "preemptions", "rejections", "api_billed")
 _FOLLOW_UP_CODES: Final = frozenset(
     (
@@ -73,9 +77,36 @@ async def list_workflows(client: Client, arguments: Arguments) -> dict[str, obje
         if row.group[0]
     ]
     days = await _find_active_days(client, request)
+    live = await _find_live(client, request, response.until_ms)
     for row in rows:
+        row["is_live"] = row["name"] in live
         row["first_day_ms"], row["last_day_ms"] = days.get(row["name"], (0, 0))
     return {"rows": rows, "warnings": list(response.warnings)}
+
+
+async def _find_live(client: Client, request: rollups_pb2.RollupsRequest, now_ms: int) -> set[str]:
+    """Return the workflows that hold or await resources, or have called recently."""
+    calls = await _read_recent(client, request, ["api_billed"], now_ms - CALLING_MS)
+    # Work that has just ended is still in these totals, so the cluster confirms each.
+    recent = await _read_recent(client, request, ["allocations", "waiting"], now_ms - MINUTE_MS)
+    unsure = sorted(recent - calls)
+    if len(unsure) > CONFIRMED_MAX:
+        return calls | recent
+    for name in unsure:
+        listed = await client.allocator.list(allocator_pb2.ListRequest(workflow_id=name, page_size=1))
+        if listed.allocations:
+            calls.add(name)
+    return calls
+
+
+async def _read_recent(
+    client: Client, selection: rollups_pb2.RollupsRequest, measures: list[str], from_ms: int
+) -> set[str]:
+    request = rollups_pb2.RollupsRequest(
+        measures=measures, group_by=["workflow"], under=selection.under, from_ms=from_ms
+    )
+    rows = (await client.usage.rollups(request)).rows
+    return {row.group[0] for row in rows if row.group[0] and any(map(int, row.values))}
 
 
 async def _find_active_days(
@@ -125,6 +156,31 @@ async def describe_work(client: Client, arguments: Arguments) -> dict[str, objec
         if from_ms > request.from_ms:
             warnings.append(f"{missing} before {iso_time(from_ms)} are not shown")
     return {"rows": list(map(vars, rows)), "now_ms": history.to_ms, "warnings": warnings}
+
+
+async def describe_calls(client: Client, arguments: Arguments) -> dict[str, object]:
+    """Return the period of a workflow's API calls, to the minute where it is kept, and whether it still calls."""
+    workflow_id = take_text(arguments, "workflow_id")
+    request = parse_message(resolve_start(arguments, "from_ms"), rollups_pb2.RollupsRequest)
+    request.measures[:] = ["api_billed"]
+    request.filters.add(dimension="workflow", values=[workflow_id])
+    request.step_ms = HOUR_MS
+    hours = await client.usage.rollups(request)
+    if not hours.rows:
+        return {"first_ms": 0, "last_ms": 0, "is_calling": False}
+    now_ms = hours.until_ms
+
+    async def list_steps(hour_ms: int) -> list[int]:
+        if hour_ms > now_ms - MINUTES_KEPT_MS:
+            request.from_ms, request.until_ms = hour_ms, hour_ms + HOUR_MS
+            request.step_ms = MINUTE_MS
+            if rows := (await client.usage.rollups(request)).rows:
+                return [rows[0].start_ms, rows[-1].start_ms + MINUTE_MS]
+        return [hour_ms, hour_ms + HOUR_MS]
+
+    first_ms, _ = await list_steps(hours.rows[0].start_ms)
+    _, last_ms = await list_steps(hours.rows[-1].start_ms)
+    return {"first_ms": first_ms, "last_ms": last_ms, "is_calling": last_ms > now_ms - CALLING_MS}
 
 
 async def list_ended(client: Client, arguments: Arguments) -> events_pb2.HistoryResponse:

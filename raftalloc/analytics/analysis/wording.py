@@ -8,7 +8,7 @@ from raftalloc.analytics.rollups import budget_scopes
 from raftalloc.analytics.rollups.capacity import causes
 from raftalloc.analytics.rollups.measures import OTHERS
 from raftalloc.core.model.quantities import GPU, Vector, base_kind, display_unit, unit_scale
-from raftalloc.core.model.rejections import UNPRICED_MODEL
+from raftalloc.core.model.rejections import MODEL_NOT_ALLOWED, UNPRICED_MODEL
 from raftalloc.core.model.scheduling import blockers
 from raftalloc.core.model.scheduling.blockers import SCOPE_SEPARATOR, Blocker
 from raftalloc.core.model.throttling import throttle
@@ -92,6 +92,11 @@ def describe_cause(cause: Blocker, owner: str = "") -> str:
     """Describe a cause. `owner` replaces the words for the owner of a budget."""
     if _is_unpriced(cause):
         return f"no price for {_words(cause)['name']}, which a cost budget requires"
+    if _is_unlisted(cause):
+        quota, scope, _ = split_name(cause)
+        if quota == OTHERS:
+            return "other models that a quota's list lacks"
+        return f"model {scope.removeprefix(throttle.MODEL_PREFIX)} is not on the list of quota {quota}"
     text = _wording(cause)[0].format_map(_words(cause) | ({"owner": owner} if owner else {}))
     providers = describe_names(causes.providers_of(cause), _PROVIDERS_MAX)
     return f"{text} on {providers}" if providers else text
@@ -106,6 +111,8 @@ def describe_cause_in(fleet: Fleet, cause: Blocker) -> str:
 def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ()) -> str:
     if _is_unpriced(cause):
         return _describe_pricing(cause)
+    if _is_unlisted(cause):
+        return "call a listed model, or change the list with `raftalloc quota set --models`"
     if split_name(cause)[1] == throttle.ALLOCATION_PREFIX:
         return "request a higher rate in the allocations"
     return _wording(cause)[1].format(
@@ -117,6 +124,10 @@ def describe_remedy(cause: Blocker, amount: str = "", nodes: Sequence[str] = ())
 
 def _is_unpriced(cause: Blocker) -> bool:
     return (cause.type, cause.kind) == (blockers.PROVIDER_HEALTH, UNPRICED_MODEL)
+
+
+def _is_unlisted(cause: Blocker) -> bool:
+    return (cause.type, cause.kind) == (blockers.PROVIDER_HEALTH, MODEL_NOT_ALLOWED)
 
 
 def _describe_pricing(cause: Blocker) -> str:

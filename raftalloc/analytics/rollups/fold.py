@@ -27,7 +27,7 @@ from raftalloc.analytics.rollups.labels import Labels, registered_site
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.analytics.rollups.reservations import ReservationEvent, Reservations
 from raftalloc.analytics.rollups.supply import FleetSupply, SupplyEvent
-from raftalloc.analytics.rollups.unpriced_calls import count_unpriced_calls
+from raftalloc.analytics.rollups.refused_models import count_refused_models
 from raftalloc.analytics.rollups.waits import Waits
 from raftalloc.analytics.rollups.writer import Limits, Writer
 from raftalloc.core.codec import entries
@@ -145,7 +145,7 @@ class Fold:
             rejections = [event for event in events if type(event) is Refused]
             for rejection, command in rejected_requests(block, rejections):
                 self.capacity.blocked_requests.reject(self.now_ms, rejection, command)
-            count_unpriced_calls(self.now_ms, block, rejections, self.labels, self.facts)
+            count_refused_models(self.now_ms, block, rejections, self.labels, self.facts)
         for batch in self._batches:
             if table := tables.get(batch.type_id):
                 batch.add(block.index, self.now_ms, table, strings)

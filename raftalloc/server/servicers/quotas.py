@@ -15,6 +15,7 @@ from raftalloc.core.query import agent_usage, views
 from raftalloc.core.quota.agent_types import merged_type
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
+from raftalloc.core.throttle.allowed_models import find_lists
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas
 from raftalloc.server.convert.budget_holders import BudgetHolders
@@ -94,6 +95,9 @@ class QuotasServicer:
         state = self._engine.state
         now_ms = self._spending.now_ms if self._spending else state.now_ms
         if call.scope.covers(state, name):  # The quota may have moved during the wait.
+            for owner, patterns in find_lists(state, name):
+                if owner != name:
+                    response.quota.models_above.add(quota=owner, models=patterns)
             _add_holders(state, response.quota, call.view(state), now_ms)
         return response
 

@@ -20,7 +20,7 @@ from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.default_agent import use_own_agent
 from raftalloc.client.handles.budget_names import check_budget_names
-from raftalloc.client.handles.budget_preview import preview_budgets
+from raftalloc.client.handles.budget_preview import preview_budgets, preview_quota
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import (
     build_spending_adjustment,
@@ -28,6 +28,7 @@ from raftalloc.client.model.budgets import (
     new_token,
     parse_unit_seconds,
 )
+from raftalloc.client.model.model_lists import format_models
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import definition_from_usage
@@ -177,6 +178,7 @@ def _edit(
             lambda client: quotas.preview_edit(client.quotas, name, settings, create=create)
         )
         _print_quota_diff(connection, quota, before)
+        _warn(connection.call(lambda client: preview_quota(client, quota, before)))
         return
     response, before = connection.call(
         lambda client: quotas.edit_quota(client.quotas, name, settings, create=create)
@@ -517,6 +519,8 @@ def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
             )
     for label, value in format_settings(quota.allowance):
         output.print_line(f"{label}: {value}")
+    for above in quota.models_above:
+        output.print_line(f"models of {above.quota} above it: {format_models(above.models)}")
     tables.print_budgets([quota])
     tables.print_holders(quota)
     rule.show_rules([quota])

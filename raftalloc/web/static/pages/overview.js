@@ -3,7 +3,7 @@ import { h } from "../dom.js";
 import { DAY, HOUR, capitalize, count, duration, isBilled, number, percent, sortKinds, sum, words } from "../format.js";
 import { atParam, navigate, url } from "../router.js";
 import { overdueAge, query } from "../store.js";
-import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, priceNotices, queryBottlenecks, takenShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
+import { budgetNotices, budgetOwner, budgetTable, budgetWorkflow, ownedBudgets, modelNotices, queryBottlenecks, takenShare, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { COLORS, chart } from "../widgets/chart.js";
 import { rangePicker } from "../widgets/inputs.js";
 import { allocationLink, badge, capacityTable, elapsed, empty, legend, link, loaded, muted, notes, noticeList, panel, sentence, stacked, tile } from "../widgets/layout.js";
@@ -63,7 +63,7 @@ export default {
           ...providerNotices(limits),
           ...waiterNotices(limits),
           ...failureNotices(spending.lastHour),
-          ...priceNotices(),
+          ...modelNotices(),
           ...budgetNotices(spending.budgets.slice(0, BUDGET_ROWS)),
           ...workflowNotices(spending.workflows),
         ]),

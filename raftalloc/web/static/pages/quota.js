@@ -3,7 +3,7 @@ import { DAY, amount, capitalize, count, number, percent, unit } from "../format
 import { route, url } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { actionButton, obstacle } from "../widgets/actions.js";
-import { budgetLegend, budgetNotices, budgetOwner, budgetTable, budgetWorkflow, holderPanels, ownedBudgets, priceNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
+import { budgetLegend, budgetNotices, budgetOwner, budgetTable, budgetWorkflow, holderPanels, ownedBudgets, modelNotices, workflowBudgets, workflowNotices } from "../widgets/budgets.js";
 import { empty, facts, fullTime, loaded, muted, noticeList, panel, stacked } from "../widgets/layout.js";
 import { editQuota } from "../widgets/quota-form.js";
 import { excerpt, table } from "../widgets/table.js";
@@ -38,7 +38,7 @@ export default {
         actionButton("Edit", reason, () => editQuota(result.data, offered)),
       ],
       content: [
-        noticeList([...priceNotices(name), ...budgetNotices(applicable), ...workflowNotices(workflowBudgets(quota), name)]),
+        noticeList([...modelNotices(name), ...budgetNotices(applicable), ...workflowNotices(workflowBudgets(quota), name)]),
         hasCalls && spendingTiles(use, name),
         (quota.kinds.length > 0 || !hasCalls) && panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
         panel("Budgets", budgets(name, applicable), applicable.length > 0 && budgetLegend()),
@@ -79,5 +79,6 @@ function settingList(quota, settings, listing) {
     ["Bursting until", fullTime(quota.burst_until_ms)],
     ["Excess reclaimed", fullTime(quota.overrun_ms)],
     ...settings.map(([label, value]) => [capitalize(label), value]),
+    ["Models allowed above", quota.models_above.length > 0 && quota.models_above.map((each) => h("div", h("bdi", each.quota), ": ", h("bdi", each.models.join(", "))))],
   ]);
 }

@@ -5,7 +5,7 @@ import { query } from "../store.js";
 import { workflowAction } from "../widgets/actions.js";
 import { COST_SCALE, budgetTable } from "../widgets/budgets.js";
 import { filterChip, rangePicker } from "../widgets/inputs.js";
-import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, stacked, tile, timestamp } from "../widgets/layout.js";
+import { allocationLink, badge, elapsed, empty, legend, loaded, meter, muted, nodeLink, notes, panel, quotaLink, resources, stacked, tile, timestamp } from "../widgets/layout.js";
 import { agentLink, outcome, pickParams, rowChips, rowFilters, sizes } from "../widgets/requests.js";
 import { pagedTable, table } from "../widgets/table.js";
 import { timeline } from "../widgets/timeline.js";
@@ -35,15 +35,20 @@ export default {
       return { title: id, controls: picker, content: panel("", loaded(use, nothing)) };
     }
     const state = ["LIVE", "WAITING"].find((each) => rows.some((row) => row.state === each));
+    const calls = query("workflow_calls", { last_ms, workflow_id: id }).data;
+    const isActive = Boolean(state || calls?.is_calling);
+    const starts = [hasJobs(rows) && submitted(rows[0]), calls?.first_ms].filter(Boolean);
+    const lastMs = Math.max(calls?.last_ms ?? 0, ...rows.map((row) => row.ended_ms));
     const picture = (page) => workTimeline(page, use.data, now_ms);
     const history = panel("Timeline", [rows.length ? workTable(rows, now_ms, picture) : picture([]), notes(warnings), h("p.footnote", "Waits for rate limits are not included.")], legend(COLORS));
     return {
       title: id,
-      badges: hasJobs(rows) && badge(state ?? "ended"),
-      summary: hasJobs(rows) && `${time(submitted(rows[0]))} to ${state ? "now" : time(Math.max(...rows.map((row) => row.ended_ms)))}`,
+      badges: isActive ? badge(calls?.is_calling ? "LIVE" : state) : calls && hasJobs(rows) && badge("ended"),
+      summary: starts.length > 0 && [`${time(Math.min(...starts))} to ${isActive ? "now" : time(lastMs)}`, !state && isActive && ". It holds nothing, but has made API calls in the last few minutes."],
       controls: [state && h("a.button", { href: url("allocations", { workflow_id: id }) }, "Live and waiting"), state && workflowAction(id, rows.filter((row) => !row.ended_ms)), filterChip("quota", "Quota"), filterChip("provider", "Provider"), rowChips(), picker],
       content: [
         tiles(rows, now_ms, use.data, cost.data),
+        holdings(rows),
         budgets,
         hasJobs(rows) && history,
         panel("LLM usage", loaded(use, ({ groups }) => (groups.length ? tokenTable(groups, readCost(selection), "model") : empty("No API call names this workflow.")))),
@@ -74,6 +79,13 @@ function tiles(rows, now, use, cost) {
     tile("Tokens", use ? number(sum(use.groups, (row) => row.tokens)) : "–", use && count(sum(use.groups, (row) => row.counts.requests ?? 0), "request")),
     cost ? costTile("Cost", cost.total, cost, cost.unpriced.length > 0) : tile("Cost", "–"),
   );
+}
+
+function holdings(rows) {
+  const live = rows.filter((row) => row.state === "LIVE");
+  const totals = {};
+  for (const [kind, amount] of live.flatMap((row) => Object.entries(row.resources))) totals[kind] = (totals[kind] ?? 0) + amount;
+  return live.length > 0 && panel("Holds now", resources(totals), muted(count(live.length, "allocation")));
 }
 
 function workTimeline(rows, use, now) {

@@ -2,7 +2,7 @@ import { h } from "../dom.js";
 import { count, matches, money, number } from "../format.js";
 import { query } from "../store.js";
 import { filterBox, quotaSelect, rangePicker } from "../widgets/inputs.js";
-import { elapsed, empty, loaded, muted, notes, panel } from "../widgets/layout.js";
+import { badge, elapsed, empty, loaded, muted, notes, panel } from "../widgets/layout.js";
 import { groupLink } from "../widgets/requests.js";
 import { pagedTable } from "../widgets/table.js";
 
@@ -42,7 +42,7 @@ function workflowTable(rows, cost, use) {
   const costs = new Map(cost?.groups.filter((row) => row.total || !row.incomplete).map((row) => [row.group, row.total]));
   const figure = (title, name, format) => [title, (row) => format(row[name]), "number", (row) => row[name]];
   return pagedTable(rows, (row) => row.name, [
-    ["Workflow", (row) => groupLink("workflow", row.name, "7d"), "", (row) => row.name],
+    ["Workflow", (row) => h("span.chips", groupLink("workflow", row.name, "7d"), row.is_live && badge("LIVE")), "", (row) => row.name],
     ["Active (UTC)", activeDays, "", (row) => row.last_day_ms],
     hasJobs(rows) && figure("Jobs started", "grants", number),
     hasJobs(rows) && figure("Preempted", "preemptions", number),

@@ -207,6 +207,8 @@ export function allocationAction(allocation) {
   });
 }
 
+const CALLS_GO_ON = "Its API calls go on, and are billed. To stop them, stop its agents, revoke their tokens, or give its quota a workflow budget.";
+
 /** Ends a workflow's allocations and waiting requests. `rows` are those that the page lists. */
 export function workflowAction(workflow_id, rows) {
   const quotas = [...new Set(rows.map((row) => row.agent_type))].sort();
@@ -215,7 +217,7 @@ export function workflowAction(workflow_id, rows) {
   return confirmButton("End all", reason, {
     title: `End all work of ${workflow_id}?`,
     body: [h("p", "Its allocations end and its waiting requests are cancelled, under ", h("bdi", quotas.join(", ")), ". Its reservations stay, and its agents can submit again."), reasonField],
-    effect: () => atOnce("Its work ends"),
+    effect: () => [atOnce("Its work ends"), CALLS_GO_ON],
     verb: "End all work",
     danger: true,
     action: "end_workflow",

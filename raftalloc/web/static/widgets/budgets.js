@@ -11,7 +11,7 @@ import { table } from "./table.js";
 export const COST_SCALE = 1e9;
 const REFUSAL_MS = HOUR;
 const WORKFLOW_NOTICES_MAX = 3;
-const PRICE_NOTICES_MAX = 3;
+const MODEL_NOTICES_MAX = 3;
 const NO_WORKFLOW = "(none)";
 
 /** Returns a quota's budgets, each with the name of its quota and whether the caller may open that. */
@@ -71,13 +71,13 @@ export function workflowNotices(rows, quota = "") {
   return [...stopped.slice(0, WORKFLOW_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more workflow budget")}.`)];
 }
 
-/** Names the models whose calls a cost budget has refused for lack of a price. Such calls spend nothing, so no balance shows them. */
-export function priceNotices(quota = "") {
-  const unpriced = recentBottlenecks(quota).filter(({ kind }) => kind === "UNPRICED_MODEL");
+/** Names the models whose calls were refused for lack of a price, or by a quota's list. Such calls spend nothing, so no balance shows them. */
+export function modelNotices(quota = "") {
+  const refused = recentBottlenecks(quota).filter(({ kind }) => ["UNPRICED_MODEL", "MODEL_NOT_ALLOWED"].includes(kind));
   const notice = ({ description, suggestion }) =>
     h("p.note", { role: "status" }, h("strong", `Calls were refused in the last hour: ${description}. `), sentence(suggestion), ".");
-  const rest = unpriced.length - PRICE_NOTICES_MAX;
-  return [...unpriced.slice(0, PRICE_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more model")}.`)];
+  const rest = refused.length - MODEL_NOTICES_MAX;
+  return [...refused.slice(0, MODEL_NOTICES_MAX).map(notice), rest > 0 && h("p.note", `The same applies to at least ${count(rest, "more model")}.`)];
 }
 
 export const budgetLegend = () => legend([["used", "spent"], ["reserved", "committed"], ["heat-0", "available"]]);

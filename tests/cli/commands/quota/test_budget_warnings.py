@@ -130,3 +130,19 @@ def test_submit_names_the_closest_budget_to_a_type_without_a_quota(cli, replica)
     assert submit("--type reserch") == ["research"]
     assert submit("--type vison") == ["vision"]
     assert submit("--type reserve") == submit("") == submit("-a reserch_1") == []
+
+
+def test_diff_warns_of_a_budget_that_would_stop_the_team(cli, job):
+    assert overcommitted(cli("quota set lab --budget cost=60/30d --diff").stderr) == {"lab": 30}
+    assert not cli("quota set lab --budget cost=200/30d --diff").stderr
+
+
+def test_edit_that_leaves_no_model_warns_and_the_list_above_is_shown(cli):
+    cli("quota set org --models gpt-5*")
+    Path("setup.yaml").write_text("quotas: {team: {parent: org, models: [claude-*]}}")
+    edit = "quota set team --parent org --models claude-*"
+    for command in (f"{edit} --diff", "diff -f setup.yaml", edit):
+        assert "leaves quota team no model to call" in " ".join(cli(command).stderr.split())
+    assert "models of org above it: gpt-5*" in cli("quota show team").stdout
+    assert "no model" not in cli("quota set team cpu=1").stderr
+    assert "no model" not in cli("quota set team --models *-mini").stderr
