@@ -80,7 +80,7 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
 
 
 async def preview_edit(client: Client, arguments: Arguments) -> dict[str, object]:
-    """Return `(setting, before, after)` for each change, the new limits that usage exceeds, and the cluster's warnings."""
+    """Return `(setting, before, after)` for each change, the limits that usage exceeds, and the cluster's warnings."""
     request, before = await _prepare(client, arguments)
     await _check_parent(client, request.nodes[0], before)
     await _check_kinds(client, request.nodes[0])

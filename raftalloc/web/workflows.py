@@ -93,7 +93,9 @@ async def _find_live(client: Client, request: rollups_pb2.RollupsRequest, now_ms
     if len(unsure) > CONFIRMED_MAX:
         return calls | recent
     for name in unsure:
-        listed = await client.allocator.list(allocator_pb2.ListRequest(workflow_id=name, page_size=1))
+        listed = await client.allocator.list(
+            allocator_pb2.ListRequest(workflow_id=name, page_size=1)
+        )
         if listed.allocations:
             calls.add(name)
     return calls

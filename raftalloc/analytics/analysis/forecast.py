@@ -17,7 +17,7 @@ from raftalloc.analytics.analysis.forecaster import (
     Forecaster,
 )
 from raftalloc.analytics.analysis.history import History, View, unit_hours
-from raftalloc.analytics.analysis.projection import BudgetBalance, project
+from raftalloc.analytics.analysis.projection import BudgetBalance, Spender, project
 from raftalloc.analytics.analysis.spending import read_patterns, read_recent_calls
 from raftalloc.analytics.analysis.wording import count_of, describe_cause_in
 from raftalloc.analytics.rollups.capacity.causes import FLEET_CAUSES, QUOTA_CAUSES
@@ -51,6 +51,7 @@ def analyze(
     limits: Mapping[str, int],
     budgets: Sequence[BudgetBalance],
     prices: PricesSet = _NO_PRICES,
+    unlisted: Sequence[BudgetBalance] = (),
 ) -> analytics_pb2.ForecastResponse:
     """Forecast against the fleet in service, or against the `limits` of the view's quota."""
     model = CapacityModel.for_forecast(reader, view)
@@ -107,7 +108,7 @@ def analyze(
         step_ms=HOUR_MS,
         kinds=kinds,
         pools=list(map(forecast_one, parts)),
-        budgets=list(_forecast_budgets(history, budgets, prices)),
+        budgets=list(_forecast_budgets(history, budgets, unlisted, prices)),
         period=history.period(),
         warnings=history.warnings(),
     )
@@ -227,16 +228,29 @@ def _first_excess_ms(values: Floats, capacity: float, start_ms: int) -> int:
 
 
 def _forecast_budgets(
-    history: History, budgets: Sequence[BudgetBalance], prices: PricesSet
+    history: History,
+    budgets: Sequence[BudgetBalance],
+    unlisted: Sequence[BudgetBalance],
+    prices: PricesSet,
 ) -> Iterator[analytics_pb2.BudgetForecast]:
     if len(budgets) > BUDGETS_MAX:
         history.warn(f"only the {BUDGETS_MAX} most depleted of {len(budgets)} budgets are listed")
     ranked = sorted(budgets, key=lambda each: (each.available / max(each.total, 1), each.quota))
     listed = ranked[:BUDGETS_MAX]
-    patterns = read_patterns(history.reader, listed, prices)
-    recent_calls = read_recent_calls(history.reader, listed, prices)
-    for budget, pattern, calls in zip(listed, patterns, recent_calls, strict=True):
-        projection = project(budget, pattern, calls, history.now_ms)
+    quotas = {name for each in listed for name in (each.quota, *each.above)}
+    needed = [
+        *listed,
+        *(each for each in (*ranked[BUDGETS_MAX:], *unlisted) if each.quota in quotas),
+    ]
+    patterns = read_patterns(history.reader, needed, prices)
+    recent_calls = read_recent_calls(history.reader, needed, prices)
+    spenders = list(map(Spender, needed, patterns, recent_calls, strict=True))
+    by_quota: dict[str, list[Spender]] = defaultdict(list)
+    for each in spenders:
+        by_quota[each.budget.quota].append(each)
+    for budget, pattern, calls in spenders[: len(listed)]:
+        others = (each for name in (budget.quota, *budget.above) for each in by_quota[name])
+        projection = project(budget, pattern, calls, history.now_ms, others)
         yield analytics_pb2.BudgetForecast(
             quota=budget.quota,
             kind=budget.kind,

@@ -2,19 +2,29 @@
 
 Spending repeats its mean week, or its mean day while the history is shorter. Means are used because
 a balance depends on sums, and the median of sparse calls is 0. Present spending overrides the
-pattern when it is far above the busiest recent hour. Rates are in canonical units.
+pattern when it is far above the busiest recent hour. Nothing is spent while a budget beside or
+above refuses the work. Rates are in canonical units.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 
 from raftalloc.analytics.analysis.forecaster import DAY, WEEK, Floats, Ints
+from raftalloc.analytics.analysis.spending_curves import Curve
 from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
-from raftalloc.core.model.quotas.periods import ROLLING, ROLLING_STEPS, step_ms
-from raftalloc.core.model.quotas.quota_spec import SECOND_MS
+from raftalloc.core.model.quotas.periods import (
+    COST,
+    ROLLING,
+    ROLLING_STEPS,
+    TOKENS,
+    is_token_kind,
+    max_period_ms,
+    step_ms,
+)
+from raftalloc.core.model.quotas.quota_spec import REFUSE, SECOND_MS
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import BudgetFigures
@@ -23,6 +33,7 @@ if TYPE_CHECKING:
 ROLLING_HOURS: Final = 90 * DAY
 """How far a rolling budget is projected."""
 _ROLLING_STEPS_MAX: Final = 5_000
+_LIMITER_STEPS_MAX: Final = 800
 _SURGE: Final = 2
 """Spending above this multiple of the busiest hour is expected to continue."""
 _LEVEL_SHIFT: Final = 1.5
@@ -47,6 +58,9 @@ class BudgetBalance(NamedTuple):
         renews_ms: The end of the period, or the next time that a rolling window restores something.
         length_ms: The length of a rolling window.
         one_off_rate: The part of `rate` that stops once it has spent `committed`.
+        above: The names of the quotas above.
+        is_enforced: Whether the present work stops once the budget is spent.
+        has_only_calls: Whether only API calls have spent it in this period or step.
     """
 
     quota: str
@@ -66,6 +80,9 @@ class BudgetBalance(NamedTuple):
     renews_ms: int = 0
     length_ms: int = 0
     one_off_rate: float = 0.0
+    above: Sequence[str] = ()
+    is_enforced: bool = True
+    has_only_calls: bool = False
 
     @classmethod
     def of(cls, quota: str, account: Account, now_ms: int) -> BudgetBalance:
@@ -73,6 +90,7 @@ class BudgetBalance(NamedTuple):
             account = copy(account)
             account.renew(now_ms)
         budget = account.budget
+        spares = budget.at_zero == REFUSE or account.spares_until_ms > 0
         return cls(
             quota,
             budget.kind,
@@ -85,6 +103,8 @@ class BudgetBalance(NamedTuple):
             step_ms=step_ms(budget.length_ms),
             call_rate=account.calls / max(now_ms - account.calls_since_ms, MINUTE_MS),
             length_ms=budget.length_ms,
+            is_enforced=not (spares and account.open_ended_load > 0),
+            has_only_calls=not account.rate and account.calls >= account.spent,
         )
 
     def with_figures(self, figures: BudgetFigures, one_off_rate: int) -> BudgetBalance:
@@ -99,6 +119,10 @@ class BudgetBalance(NamedTuple):
     @property
     def left(self) -> float:
         return self.total - sum(self.past_steps) - self.spent
+
+    @property
+    def period_ms(self) -> int:
+        return max_period_ms(self.period, self.length_ms)
 
 
 class Pattern(NamedTuple):
@@ -123,6 +147,14 @@ class RecentCalls(NamedTuple):
 
     minutes: float = 0.0
     hour: float = 0.0
+
+
+class Spender(NamedTuple):
+    """A budget, with the demand for it."""
+
+    budget: BudgetBalance
+    pattern: Pattern | None
+    calls: RecentCalls
 
 
 class Projection(NamedTuple):
@@ -187,31 +219,89 @@ def _steady_growth(days: Floats) -> float:
     return float(changes.mean()) if is_steady else 0.0
 
 
+def share_demand(budgets: Sequence[BudgetBalance]) -> list[BudgetBalance]:
+    """Give one quota's budgets of each kind the same demand: that which the longest period has seen.
+
+    Work that cannot run again today may do so tomorrow, so only that period can make it a one-off.
+    """
+    longest = {each.kind: each for each in sorted(budgets, key=lambda each: each.period_ms)}
+    return [
+        each._replace(call_rate=lead.call_rate, one_off_rate=lead.one_off_rate)
+        for each in budgets
+        for lead in [longest[each.kind]]
+    ]
+
+
 def project(
-    budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int
+    budget: BudgetBalance,
+    pattern: Pattern | None,
+    calls: RecentCalls,
+    now_ms: int,
+    others: Iterable[Spender] = (),
 ) -> Projection:
-    """Project a budget until it renews."""
-    repeated = _project_repeated(budget, pattern, calls, now_ms)
+    """Project a budget until it renews, while the `others` beside and above it refuse what they must."""
+    own = Spender(budget, pattern, calls)
+    unlimited = _project_repeated(own, (), now_ms)
+    if not unlimited.earliest_ms:  # Other budgets can only lower the spending.
+        return unlimited
+    limiters = [each for each in others if _stops(each.budget, budget)]
+    limiters.sort(key=lambda each: (each.budget.period_ms, -len(each.budget.above)))
+    repeated = _project_repeated(own, limiters, now_ms) if limiters else unlimited
     if not (budget.one_off_rate and repeated.exhausted_ms):
         return repeated
     # Only other spending can use what the one-off allocations leave.
+    rest, *others = map(_without_one_offs, (own, *limiters))
+    at_ms = _project_repeated(rest, others, now_ms).exhausted_ms
+    return repeated._replace(exhausted_ms=at_ms and max(at_ms, repeated.exhausted_ms))
+
+
+def _without_one_offs(spender: Spender) -> Spender:
+    budget = spender.budget
+    if not budget.one_off_rate:
+        return spender
     rest = budget._replace(
         spent=budget.spent + budget.committed,
         committed=0.0,
         rate=max(0.0, budget.rate - budget.one_off_rate),
     )
-    at_ms = _project_repeated(rest, pattern, calls, now_ms).exhausted_ms
-    return repeated._replace(exhausted_ms=at_ms and max(at_ms, repeated.exhausted_ms))
+    return spender._replace(budget=rest)
 
 
-def _project_repeated(
-    budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int
-) -> Projection:
-    """Suppose that new work replaces what ends. Without a pattern, the current rate continues."""
+def _stops(limiter: BudgetBalance, budget: BudgetBalance) -> bool:
+    """Return whether the work that spends `budget` stops while `limiter` is spent."""
+    if not (limiter.is_enforced and limiter.quota in (budget.quota, *budget.above)):
+        return False
+    if limiter.kind == budget.kind:
+        is_itself = limiter.quota == budget.quota and limiter.period == budget.period
+        return not (is_itself and limiter.length_ms == budget.length_ms)
+    if limiter.kind == COST:  # Work without a price goes on.
+        return bool(limiter.call_rate if is_token_kind(budget.kind) else limiter.rate)
+    is_of_calls = is_token_kind(budget.kind) or (budget.kind == COST and budget.has_only_calls)
+    return limiter.kind == TOKENS and is_of_calls
+
+
+def _project_repeated(own: Spender, limiters: Sequence[Spender], now_ms: int) -> Projection:
+    """Suppose that new work replaces what ends."""
+    budget = own.budget
     count = ROLLING_HOURS if budget.period == ROLLING else (budget.ends_ms - now_ms) // HOUR_MS + 2
+    demands = [_expect_rates(*each, now_ms, count) for each in (own, *limiters)]
+    balances = [each.budget for each in limiters]
+    times = []
+    for rates in zip(*demands, strict=True):
+        wanted, *curves = (Curve.from_rates(each, now_ms) for each in rates)
+        times.append(_exhaustion_ms(budget, _limit(budget, wanted, balances, curves), now_ms))
+    expected_ms, heavy_ms = times
+    # Heavy spending can exhaust another budget first.
+    return Projection(expected_ms, min(filter(None, times), default=heavy_ms))
+
+
+def _expect_rates(
+    budget: BudgetBalance, pattern: Pattern | None, calls: RecentCalls, now_ms: int, count: int
+) -> tuple[Floats, Floats]:
+    """Return the expected and the heavy hourly rates. Without a pattern, the current rate continues."""
     if pattern is None:
-        at_ms = exhaustion_ms(budget, np.full(count, budget.rate + budget.call_rate), now_ms)
-        return Projection(at_ms, at_ms)
+        rates = np.full(count, budget.rate + budget.call_rate)
+        return rates, rates
     ahead = np.arange(count)
     hours = ahead + (now_ms - pattern.start_ms) // HOUR_MS
     rates = np.maximum(np.take(pattern.rates, hours, mode="wrap") + pattern.growth * hours, 0)
@@ -223,27 +313,62 @@ def _project_repeated(
     if budget.rate + calls.hour > _SURGE * pattern.busiest:
         rates = np.maximum(rates, budget.rate + calls.minutes)
         upper = np.maximum(upper, budget.rate + max(calls))
-    return Projection(exhaustion_ms(budget, rates, now_ms), exhaustion_ms(budget, upper, now_ms))
+    return rates, upper
+
+
+def _limit(
+    budget: BudgetBalance, wanted: Curve, limiters: Sequence[BudgetBalance], curves: Sequence[Curve]
+) -> Curve:
+    """Remove the spending that each limiter refuses. It sees only what those before it allow."""
+    allowed = allowed_beside = wanted
+    earlier: list[tuple[BudgetBalance, Floats]] = []
+    for limiter, curve in zip(limiters, curves, strict=True):
+        is_beside = limiter.quota == budget.quota
+        if not is_beside and limiter.kind == budget.kind:
+            curve = curve.less(wanted, allowed_beside)
+        for other, pauses in earlier:
+            if _stops(other, limiter):
+                curve = curve.without(pauses)
+        if len(pauses := _find_pauses(limiter, curve)):
+            earlier.append((limiter, pauses))
+            allowed = allowed.without(pauses)
+            allowed_beside = allowed_beside.without(pauses) if is_beside else allowed_beside
+    return allowed
+
+
+def _find_pauses(budget: BudgetBalance, curve: Curve) -> Floats:
+    span_ms = max(0.0, curve.times[-1] - budget.ends_ms)
+    if budget.period == ROLLING and span_ms <= _LIMITER_STEPS_MAX * budget.step_ms:
+        ends = budget.ends_ms + np.arange(span_ms // budget.step_ms + 2) * budget.step_ms
+        past = [0.0] * (ROLLING_STEPS - len(budget.past_steps)) + list(budget.past_steps)
+        return curve.find_pauses(budget.total, past, budget.spent, ends)
+    # A short rolling window is treated as consecutive periods, each of one or more windows.
+    length_ms = max(budget.period_ms, span_ms / _LIMITER_STEPS_MAX)
+    total = budget.total * length_ms / budget.period_ms
+    ends = budget.ends_ms + np.arange(span_ms // length_ms + 2) * length_ms
+    return curve.find_pauses(total, (), total - budget.left, ends)
 
 
 def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
     """Return when the balance reaches zero, or 0. `rates` are hourly, from the current hour."""
+    return _exhaustion_ms(budget, Curve.from_rates(rates, now_ms), now_ms)
+
+
+def _exhaustion_ms(budget: BudgetBalance, curve: Curve, now_ms: int) -> int:
     if budget.left <= 0:
         return now_ms
-    times = np.maximum((now_ms // HOUR_MS + np.arange(len(rates) + 1)) * HOUR_MS, now_ms)
-    spent = budget.total - budget.left + np.concatenate([[0], np.cumsum(rates * np.diff(times))])
-    ends = np.array([budget.ends_ms])
+    curve = curve._replace(spent=budget.total - budget.left + curve.spent)
+    ends = np.array([float(budget.ends_ms)])
     refunds = np.zeros(1)
     if budget.period == ROLLING:
         # The end of each step refunds the spending of the oldest step in the window.
-        count = min(_ROLLING_STEPS_MAX, max(0, (times[-1] - budget.ends_ms) // budget.step_ms) + 2)
-        ends = budget.ends_ms + np.arange(count) * budget.step_ms
+        span_ms = max(0, int(curve.times[-1]) - budget.ends_ms)
+        count = min(_ROLLING_STEPS_MAX, span_ms // budget.step_ms + 2)
+        ends = budget.ends_ms + np.arange(float(count)) * budget.step_ms
         padding = [0.0] * (ROLLING_STEPS + 1 - len(budget.past_steps))
         past = np.cumsum([*padding, *budget.past_steps])
-        refunds = np.concatenate([past, np.interp(ends, times, spent)])[:count]
-    exhausted = np.flatnonzero(np.interp(ends, times, spent) >= budget.total + refunds)
+        refunds = np.concatenate([past, curve.at(ends)])[:count]
+    exhausted = np.flatnonzero(curve.at(ends) >= budget.total + refunds)
     if not len(exhausted):
         return 0
-    limit = budget.total + refunds[exhausted[0]]
-    hour = min(int(np.searchsorted(spent, limit)), len(rates)) - 1
-    return round(float(times[hour] + (limit - spent[hour]) / rates[hour]))
+    return round(float(curve.reaches(budget.total + refunds[exhausted[:1]])[0]))

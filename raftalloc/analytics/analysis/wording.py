@@ -96,7 +96,9 @@ def describe_cause(cause: Blocker, owner: str = "") -> str:
         quota, scope, _ = split_name(cause)
         if quota == OTHERS:
             return "other models that a quota's list lacks"
-        return f"model {scope.removeprefix(throttle.MODEL_PREFIX)} is not on the list of quota {quota}"
+        return (
+            f"model {scope.removeprefix(throttle.MODEL_PREFIX)} is not on the list of quota {quota}"
+        )
     text = _wording(cause)[0].format_map(_words(cause) | ({"owner": owner} if owner else {}))
     providers = describe_names(causes.providers_of(cause), _PROVIDERS_MAX)
     return f"{text} on {providers}" if providers else text

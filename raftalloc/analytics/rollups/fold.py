@@ -25,9 +25,9 @@ from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import Array, Frame, Names, pack, unpack
 from raftalloc.analytics.rollups.labels import Labels, registered_site
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
+from raftalloc.analytics.rollups.refused_models import count_refused_models
 from raftalloc.analytics.rollups.reservations import ReservationEvent, Reservations
 from raftalloc.analytics.rollups.supply import FleetSupply, SupplyEvent
-from raftalloc.analytics.rollups.refused_models import count_refused_models
 from raftalloc.analytics.rollups.waits import Waits
 from raftalloc.analytics.rollups.writer import Limits, Writer
 from raftalloc.core.codec import entries

@@ -21,7 +21,9 @@ async def preview_budgets(
     """Simulate the steps, and return their budget warnings. `current` has the quotas that the caller sees."""
     if "root" not in current:  # The simulation would record a denial for any other step.
         steps = [each for each in steps if _stays_in_view(each, current)]
-    narrows = any(_may_narrow_models(node, current) for each in steps for node in each.apply_quotas.nodes)
+    narrows = any(
+        _may_narrow_models(node, current) for each in steps for node in each.apply_quotas.nodes
+    )
     if not (narrows or (steps and _has_budgets(steps, current))):
         return []
     is_forgetful = any(_touches_spending(each.apply_quotas, current) for each in steps)
@@ -68,7 +70,9 @@ async def preview_quota(client: Client, quota: QuotaNode, before: QuotaUsage | N
 def _may_narrow_models(node: QuotaNode, current: Mapping[str, QuotaUsage]) -> bool:
     old = current.get(node.name, QuotaUsage())
     if node.name in current and node.parent not in ("", old.parent):
-        return bool(node.allowance.models) or any(each.allowance.models for each in current.values())
+        return bool(node.allowance.models) or any(
+            each.allowance.models for each in current.values()
+        )
     return bool(node.allowance.models) and node.allowance.models != old.allowance.models
 
 

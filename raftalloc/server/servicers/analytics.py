@@ -89,9 +89,12 @@ class AnalyticsServicer(PricesServicer):
             for row in work.counted(state.budgets.by_row, 5)
             if state.quotas.in_subtree(row, top) and scope.covers(state, state.quotas.names[row])
         ]
-        budgets = [
-            each for each in budget_balances(state, rows, now_ms) if request.kind in ("", each.kind)
-        ]
+        balances = list(budget_balances(state, rows, now_ms))
+        budgets = [each for each in balances if request.kind in ("", each.kind)]
+        # The budgets that are not listed still limit the spending of those that are.
+        above = {each for row in work.counted(rows, 3) for each in state.quotas.chain(row)}
+        unlisted = [each for each in balances if request.kind not in ("", each.kind)]
+        unlisted += budget_balances(state, sorted(above.difference(rows)), now_ms)
         return await self._analyze(
             "forecast",
             request,
@@ -100,6 +103,7 @@ class AnalyticsServicer(PricesServicer):
             _limits(state, view),
             budgets,
             costs.pack_prices(state.prices),
+            unlisted,
         )
 
     async def Cost(

@@ -7,9 +7,17 @@ and otherwise gets the previous ones, so neither a scrape nor `quota show` depen
 import asyncio
 from contextlib import suppress
 from dataclasses import astuple
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.analytics.analysis.projection import BudgetBalance, Pattern, RecentCalls, project
+from raftalloc.analytics.analysis.projection import (
+    BudgetBalance,
+    Pattern,
+    RecentCalls,
+    Spender,
+    project,
+    share_demand,
+)
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.core import work
 from raftalloc.core.access.scope import CLUSTER_WIDE
@@ -59,15 +67,20 @@ def budget_balances(state: State, rows: Iterable[int], now_ms: int) -> Iterator[
         for kind in request_kinds(state, name):
             providers.setdefault(kind, []).append(name)
     for row in work.counted(rows, 1):
-        for account in work.counted(state.budgets.by_row.get(row, ()), 20):
-            balance = _balance(state, row, account, now_ms)
+        for balance in _balances(state, row, now_ms):
             yield balance._replace(providers=providers.get(balance.kind, ()))
 
 
-def _balance(state: State, row: int, account: Account, now_ms: int) -> BudgetBalance:
-    balance = BudgetBalance.of(state.quotas.names[row], account, now_ms)
-    figures = budget_figures(state, row, account, now_ms)
-    return balance.with_figures(figures, one_off_rate(account, figures, now_ms))
+def _balances(state: State, row: int, now_ms: int) -> list[BudgetBalance]:
+    name, *above = (state.quotas.names[each] for each in state.quotas.chain(row))
+    balances = []
+    for account in work.counted(state.budgets.by_row.get(row, ()), 20):
+        figures = budget_figures(state, row, account, now_ms)
+        balance = BudgetBalance.of(name, account, now_ms)
+        balance = balance.with_figures(figures, one_off_rate(account, figures, now_ms))
+        is_enforced = balance.is_enforced and row not in state.quotas.soft
+        balances.append(balance._replace(above=above, is_enforced=is_enforced))
+    return share_demand(balances)
 
 
 def find_account(state: State, row: int, usage: quotas_pb2.BudgetUsage) -> Account | None:
@@ -127,11 +140,21 @@ class SpendingMonitor:
     def exhaustion_ms(self, quota: str, account: Account, now_ms: int) -> int:
         """Return when a budget is expected to run out, or 0 if it lasts."""
         work.spend(150)
-        key = quota, account.budget.kind
-        calls = self._calls.get(key, RecentCalls())
         state = self._engine.state
-        balance = _balance(state, state.quotas.row(quota), account, now_ms)
-        return project(balance, self._patterns.get(key), calls, now_ms).exhausted_ms
+        row, *above = state.quotas.chain(state.quotas.row(quota))
+        beside = self._list_spenders(row, now_ms)
+        own = beside[
+            [each.budget.key for each in state.budgets.by_row[row]].index(account.budget.key)
+        ]
+        higher = (each for row in above for each in self._list_spenders(row, now_ms))
+        return project(*own, now_ms, work.counted(chain(beside, higher), 500)).exhausted_ms
+
+    def _list_spenders(self, row: int, now_ms: int) -> list[Spender]:
+        return [
+            Spender(each, self._patterns.get(key), self._calls.get(key, RecentCalls()))
+            for each in _balances(self._engine.state, row, now_ms)
+            for key in [(each.quota, each.kind)]
+        ]
 
     def refused_ms(self, quota: str, account: Account, now_ms: int) -> int:
         """Return when a budget last refused work, or 0 if it has been renewed or changed since."""

@@ -95,9 +95,12 @@ def _dispatch(reader: Reader, name: str, view: View, data: bytes, inputs: Sequen
                 reader, view, analytics_pb2.BottlenecksRequest.FromString(data)
             )
         case "forecast":
-            capacities, budgets, prices = inputs
+            capacities, budgets, prices, unlisted = inputs
             request = analytics_pb2.ForecastRequest.FromString(data)
-            return forecast.analyze(reader, view, request, capacities, *_budgets(budgets, prices))
+            others = [BudgetBalance(*each) for each in unlisted]
+            return forecast.analyze(
+                reader, view, request, capacities, *_budgets(budgets, prices), others
+            )
         case "cost":
             return _price(
                 reader, view, analytics_pb2.CostRequest.FromString(data), unpack_prices(*inputs)

@@ -156,3 +156,49 @@ def test_a_job_that_cannot_run_again_spends_only_its_commitment(
     at_ms = project(budget, None, RecentCalls(), now_ms).exhausted_ms
     hours = at_ms and (at_ms - log.state.now_ms) / HOUR_MS
     assert hours == pytest.approx(runs_out_hours, abs=0.1)
+
+
+def hours_by_budget(log):
+    """Return the hours until each budget runs out, by quota and period. 0 means that it lasts."""
+    state = log.state
+    budgets = list(budget_balances(state, state.budgets.by_row, state.now_ms))
+    view = View("a", 2, has_fleet=False)
+    response = log.analyze(forecast, ForecastRequest(), {}, budgets, state.prices, view=view)
+    return {
+        f"{each.quota} {each.period}": each.exhausted_ms
+        and (each.exhausted_ms - state.now_ms) / HOUR_MS
+        for each in response.budgets
+    }
+
+
+@pytest.mark.parametrize(
+    ("own", "above", "hours"),
+    [
+        (["50/day,refuse", "300/month"], [], {"a day": 0.7, "a month": 120.7}),
+        (["50/24h", "300/month"], [], {"a rolling": 0.7, "a month": 125.7}),
+        (["50/day", "2000/month"], [], {"a day": 0.7, "a month": 0}),
+        (["300/month"], ["50/day"], {"a month": 120.7}),
+        (["300/month"], ["300/month"], {"top month": 4.2, "a month": 4.2}),
+        (["300/month"], ["200/month"], {"top month": 2.8, "a month": 0}),
+        (["50/day", "300/month"], ["400/month"], {"a day": 0.7, "a month": 120.7}),
+        (["50/day", "100/week", "300/month"], [], {"a week": 24.7, "a month": 264.7}),
+        (["60/day", "50/month"], [], {"a day": 0, "a month": 0}),
+    ],
+)
+def test_budgets_share_one_demand_that_none_beside_or_above_forbids(own, above, hours):
+    log = start({})
+    log.at(
+        NOVEMBER,
+        set_prices({"cpu": 36}),
+        set_quota("top", budgets={"cost": above} if above else {}),
+    )
+    log.at(NOVEMBER, set_quota("a", parent="top", budgets={"cost": own}))
+    log.at(NOVEMBER + 1, *[allocate(cpu=1000, duration_ms=HOUR_MS // 2)] * 2)
+    found = hours_by_budget(log)
+    assert {key: found[key] for key in hours} == pytest.approx(hours, abs=0.1)
+
+
+def test_budget_that_lets_running_work_go_on_does_not_limit_another():
+    log = start({"cost": ["5/day,refuse", "100/month"]})
+    log.at(1, allocate(cpu=1000))
+    assert hours_by_budget(log) == pytest.approx({"a day": 5, "a month": 100}, abs=0.1)
