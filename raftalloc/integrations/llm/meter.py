@@ -1,6 +1,7 @@
 """Meter the requests of one client, whatever HTTP library sends them."""
 
 import asyncio
+import contextlib
 import functools
 import logging
 import os
@@ -14,7 +15,7 @@ from raftalloc.client.throttle.limiter import known_lists, other_model, quota_ke
 from raftalloc.client.throttle.permit import bind_to_loop
 from raftalloc.client.throttle.pricing.billable import Counts
 from raftalloc.client.throttle.pricing.calls import charges_fee
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.integrations.llm import endpoints
 from raftalloc.integrations.llm.admission import Admission
 from raftalloc.integrations.llm.allowed_models import (
@@ -226,8 +227,14 @@ class Meter:
             pricing = await limiter.pricing(plan.model, timeout=admission.time_left())
             if known.lists or admission.is_model_refused:
                 is_stale = admission.is_model_refused
-                for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
-                    await asyncio.sleep(delay)
+                try:
+                    for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
+                        await asyncio.sleep(delay)
+                except Rejected:
+                    if _is_unrecorded(admission, plan, known):
+                        with contextlib.suppress(RaftallocError):
+                            _refund(await limiter.acquire(model=plan.model, timeout=0))
+                    raise
                 if known.lists and plan.listed_as is not None:
                     plan = plan._replace(model=plan.listed_as, listed_as=None)
                     continue
@@ -263,8 +270,14 @@ class Meter:
             pricing = limiter.pricing(plan.model, timeout=admission.time_left())
             if known.lists or admission.is_model_refused:
                 is_stale = admission.is_model_refused
-                for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
-                    time.sleep(delay)
+                try:
+                    for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
+                        time.sleep(delay)
+                except Rejected:
+                    if _is_unrecorded(admission, plan, known):
+                        with contextlib.suppress(RaftallocError):
+                            _refund(limiter.acquire(model=plan.model, timeout=0))
+                    raise
                 if known.lists and plan.listed_as is not None:
                     plan = plan._replace(model=plan.listed_as, listed_as=None)
                     continue
@@ -355,3 +368,13 @@ def _check_estimate(estimate: object) -> Tokens:
     raise InvalidRequest(
         "estimate", "returned an invalid value", "return Tokens(input, output) with counts from 0"
     )
+
+
+def _is_unrecorded(admission: Admission, plan: Plan, known: KnownLists) -> bool:
+    """Return whether the cluster would refuse the call's model, and has yet to record that for the team."""
+    is_refused = bool(plan.model and find_rejection(known.lists, [plan.model]))
+    return is_refused and not admission.is_model_refused
+
+
+def _refund(permit: Permit) -> None:
+    permit.settle(outcome=CallOutcome.UNKNOWN, usage=TokenUsage())

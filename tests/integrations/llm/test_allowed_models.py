@@ -6,6 +6,7 @@ import time
 import httpx
 import pytest
 
+from raftalloc.api.v1 import analytics_pb2
 from raftalloc.integrations.llm import Tokens, allowed_models, meter, rate_limited
 from raftalloc.integrations.llm.call import NetworkErrors
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, create, expect_cost
@@ -139,3 +140,13 @@ def test_call_without_a_list_is_not_checked(http, monkeypatch):
     monkeypatch.delattr(allowed_models, "find_rejection")
     monkeypatch.delattr(meter, "find_rejection")
     assert http.post(CHAT, json=PROMPT | {"models": ["dear"]}).status_code == 200
+
+
+def test_cluster_records_the_refusal_of_a_model(team, http):
+    team.set_quota(models="mock")
+    assert http.post(CHAT, json=PROMPT | {"model": "dear"}).status_code == 403
+    request = analytics_pb2.BottlenecksRequest(quota=team.name)
+    (found,) = team.manager.run(
+        team.manager.asynchronous.client.analytics.bottlenecks(request)
+    ).bottlenecks
+    assert found.description == f"model dear is not on the list of quota {team.name}"
