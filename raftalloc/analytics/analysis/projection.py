@@ -343,9 +343,11 @@ def _find_pauses(budget: BudgetBalance, curve: Curve) -> Floats:
         past = [0.0] * (ROLLING_STEPS - len(budget.past_steps)) + list(budget.past_steps)
         return curve.find_pauses(budget.total, past, budget.spent, ends)
     # A short rolling window is treated as consecutive periods, each of one or more windows.
-    length_ms = max(budget.period_ms, span_ms / _LIMITER_STEPS_MAX)
-    total = budget.total * length_ms / budget.period_ms
-    ends = budget.ends_ms + np.arange(span_ms // length_ms + 2) * length_ms
+    period_ms = budget.period_ms + (budget.step_ms if budget.period == ROLLING else 0)
+    length_ms = max(period_ms, span_ms / _LIMITER_STEPS_MAX)
+    total = budget.total * length_ms / period_ms
+    first_ms = budget.ends_ms + budget.length_ms
+    ends = first_ms + np.arange(span_ms // length_ms + 2) * length_ms
     return curve.find_pauses(total, (), total - budget.left, ends)
 
 

@@ -176,6 +176,7 @@ def hours_by_budget(log):
     [
         (["50/day,refuse", "300/month"], [], {"a day": 0.7, "a month": 120.7}),
         (["50/24h", "300/month"], [], {"a rolling": 0.7, "a month": 125.7}),
+        (["50/24h", "300/30d"], [], {"a rolling": 125.7}),
         (["50/day", "2000/month"], [], {"a day": 0.7, "a month": 0}),
         (["300/month"], ["50/day"], {"a month": 120.7}),
         (["300/month"], ["300/month"], {"top month": 4.2, "a month": 4.2}),
