@@ -30,7 +30,7 @@ HISTORY_CALLS_MAX: Final = 4
 AGENTS_MAX: Final = 20
 CONFIRMED_MAX: Final = 50
 CALLING_MS: Final = 5 * MINUTE_MS
-"""A call has no start or end of a workflow, so one that has called this recently counts as live."""
+"""Calls do not say when their workflow ends, so one that has called this recently counts as live."""
 _MEASURES: Final = ("grants", "allocations", "waiting", "preemptions", "rejections", "api_billed")
 _FOLLOW_UP_CODES: Final = frozenset(
     (
@@ -174,7 +174,8 @@ async def describe_calls(client: Client, arguments: Arguments) -> dict[str, obje
 
     async def list_steps(hour_ms: int) -> list[int]:
         if hour_ms > now_ms - MINUTES_KEPT_MS:
-            request.from_ms, request.until_ms = hour_ms, hour_ms + HOUR_MS
+            request.from_ms = hour_ms
+            request.until_ms = hour_ms + HOUR_MS if hour_ms + HOUR_MS < now_ms else 0
             request.step_ms = MINUTE_MS
             if rows := (await client.usage.rollups(request)).rows:
                 return [rows[0].start_ms, rows[-1].start_ms + MINUTE_MS]

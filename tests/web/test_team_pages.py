@@ -115,6 +115,7 @@ def test_workflow_that_calls_is_live_after_its_work_has_ended(site, user):
         site.confirm("End all work", f"{held} allocation", Reason="wrong data")
         expect(panel(main, "Holds now")).to_have_count(0)
         expect(site.page.locator("h1 .badge")).to_have_text(state)
+    call(site, "vision_1", name)
     names = cells(site.visit("workflows"), "Workflow")
     expect(names.filter(has_text=name)).to_have_text(f"{name}live")
     expect(names.filter(has_text=over)).to_have_text(over)

@@ -89,8 +89,8 @@ class RollupsRequest(_message.Message):
             `blocked`: Members that were queued, and calls that waited for a rate limit. By `blocker`,
                 `pool`, owner.
             `throttled_ms`: Time that those calls waited. By `blocker`, `agent_type`, `team`.
-            `rejections`: Requests and calls refused for a shortage or a missing price, and members
-                that timed out. By `blocker`, owner.
+            `rejections`: Requests and calls refused for a shortage, a missing price or their model,
+                and members that timed out. By `blocker`, owner.
             `grants`: Grants other than migrations, by wait in milliseconds. By `pool`, `priority`,
                 `bucket`, owner.
             `waited_ms`: Total wait of those grants. By `pool`, `priority`, owner.

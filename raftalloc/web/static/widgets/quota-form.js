@@ -5,7 +5,7 @@ import { h } from "../dom.js";
 import { isBilled, sortKinds, unit } from "../format.js";
 import { closeButton, openDialog, perform } from "./dialog.js";
 import { field, formValues, select, textInput } from "./inputs.js";
-import { muted, problem } from "./layout.js";
+import { muted, problem, sentence } from "./layout.js";
 import { fixedTable } from "./table.js";
 
 const COLUMNS = [
@@ -125,7 +125,7 @@ function excess(warnings, { enforcement }) {
 }
 
 function doubts(notes) {
-  return notes.length > 0 && h("div.verdict.warn", { role: "alert" }, notes.map((text) => h("strong", text)));
+  return notes.length > 0 && h("div.verdict.warn", { role: "alert" }, notes.map((text) => h("strong", sentence(text))));
 }
 
 function diff(rows) {
