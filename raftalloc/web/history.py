@@ -40,11 +40,10 @@ async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditRea
     for _ in range(AUDIT_CALLS_MAX):
         request.page_size = AUDIT_ROWS - len(result.records)
         page = await client.audit.read(request)
-        # Automatic bookings share their event type with people's, so the filter cannot name them.
         result.records.extend(
             each
             for each in page.records
-            if not (request.filter.excluded_events and each.action == "ExtendSeries")
+            if not (request.filter.excluded_events and _is_automatic(each))
         )
         result.warnings.extend([each for each in page.warnings if each not in result.warnings])
         result.cursor = page.cursor
@@ -56,6 +55,14 @@ async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditRea
         record.value_json = display_json(record.value_json)
         record.previous_json = display_json(record.previous_json)
     return result
+
+
+def _is_automatic(record: audit_pb2.AuditRecord) -> bool:
+    """Recognize the bookings and ends that share an event type with people's, which a filter cannot name."""
+    has_completed = record.event == "ReservationEnded" and record.summary.startswith(
+        "reason=COMPLETED"
+    )
+    return has_completed or record.action == "ExtendSeries"
 
 
 async def export_audit(client: Client, arguments: Arguments) -> AsyncIterator[bytes]:

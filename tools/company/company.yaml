@@ -24,12 +24,12 @@ limits:
       budgets: {cost: 24000/month, gpu: 2400h/week}
     product:
       budgets: {cost: 5000/month, tokens: 60000000/day}
-      workflow_budgets: {cost: 50}
+      workflow_budgets: {cost: 120}
     data:
       budgets: {cost: 1500/month}
     compliance:
       budgets: {cost: 25/day}
-      workflow_budgets: {cost: 20}
+      workflow_budgets: {cost: 30}
   agent_types:
     trainer: {parent: research, gpu: 16}
     evaluator: {parent: research, gpu: 4}

@@ -30,13 +30,13 @@ async def create_company(directory: Path) -> tuple[LocalCluster, Counter[str]]:
         history = _History(past)
         past.start()
         await past.wait_leader()
-        await _wait_for_reports(past)  # This starts their worker, which then keeps up.
+        await _wait_for_reports(past)  # This starts their worker.
         await history.run()
+        await _wait_for_reports(past)
     cluster = LocalCluster(directory, past.config)
     cluster.start()
     try:
         await cluster.wait_leader()
-        await _wait_for_reports(cluster)
     except BaseException:
         await cluster.stop()
         raise

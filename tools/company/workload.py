@@ -57,7 +57,7 @@ FINETUNE: Final = Job(
 EVALUATE: Final = Job("evaluator", "eval", {"gpu": 1, "cpu": 4, "memory": 16}, 2, 6, 0.3, "serving")
 EMBED: Final = Job("embedder", "index", {"gpu": 2, "cpu": 8, "memory": 32}, 4, 6, 0.6, "serving")
 SUPPORT: Final = Job("support_bot", "tickets", {"cpu": 4, "memory": 8}, 6, 6, 0.2, "batch")
-LOAD: Final = Job("etl", "load", {"cpu": 16, "memory": 48, POSTGRESQL: 12}, 3, 10, 0.8, "batch")
+LOAD: Final = Job("etl", "load", {"cpu": 16, "memory": 48, POSTGRESQL: 12}, 3, 7, 0.8, "batch")
 AUDIT: Final = Job("auditor", "audit", {"cpu": 4, "memory": 8, POSTGRESQL: 4}, 2, 4, 0.5, "batch")
 JOBS: Final = (PRETRAIN, FINETUNE, EVALUATE, EMBED, SUPPORT, LOAD, AUDIT)
 REVIEW: Final = Caller("auditor", "audit", "anthropic", "claude-sonnet-4-5", 400_000, 9)
@@ -131,9 +131,7 @@ class Workload:
         }
         share = job.use * self._random.uniform(0.8, 1.1)
         used = {kind: int(amount * share) for kind, amount in allocation.resources.items()}
-        report = analytics_pb2.ReportUseRequest(
-            used=used, peak=used, window_ms=int(job.hours * HOUR_MS / 2), **holder
-        )
+        report = analytics_pb2.ReportUseRequest(used=used, peak=used, **holder)
         try:
             await self._send("Analytics/ReportUse", report)
             await self._send("Allocator/Release", allocator_pb2.ReleaseRequest(**holder))

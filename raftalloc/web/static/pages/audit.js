@@ -10,8 +10,8 @@ import { pager, serverPage, table } from "../widgets/table.js";
 
 const CHANGES = ["access", "budget", "cluster", "denial", "disclosure", "node", "pool", "price", "queue", "quota", "rate_limit", "reservation"];
 const KINDS = [...CHANGES, "allocation", "rejection"].sort();
-// The cluster makes these changes by itself, and a failing provider causes many.
-const AUTOMATIC = ["BreakerChanged", "ProviderBlocked", "ProviderPaused", "RateAdapted", "ReservationOpened"];
+// The cluster makes these changes by itself, and a failing provider or a month of workflows causes many.
+const AUTOMATIC = ["BreakerChanged", "BudgetReached", "ProviderBlocked", "ProviderPaused", "RateAdapted", "ReservationOpened"];
 const FORMATS = [["csv", "Export CSV"], ["jsonl", "Export signed log"]];
 
 export default {

@@ -152,7 +152,7 @@ function savingTable(savings) {
 function idleTable(pools) {
   return table(pools, (row) => row.pool, [
     ["Pool", (row) => (row.pool ? link("fleet", { pool: row.pool }, row.pool) : muted("none"))],
-    ["Dedicated to", (row) => h("span.chips", row.dedicated_to.map(quotaLink))],
+    pools.some((row) => row.dedicated_to.length) && ["Dedicated to", (row) => h("span.chips", row.dedicated_to.map(quotaLink))],
     ["Idle", (row) => money(row.amount), "number"],
   ]);
 }

@@ -48,7 +48,7 @@ function form(params, kinds) {
       field("Members start", select({ name: "gang", value: params.gang }, [["", "independently"], ["yes", "together (gang)"]])),
       field("Pool", input("pool", defaults.pool || "any")),
       field("GPU models", input("gpu_models", "such as A100, H100")),
-      field("Constraints", input("constraints", "such as zone=eu, role=batch")),
+      field("Constraints", input("constraints", "such as zone=eu")),
     ),
     h("button.primary", "Explain"),
   );

@@ -15,7 +15,7 @@ export default {
     const [last_ms, picker] = rangePicker(["1h", "24h", "7d", "30d", "90d"], "7d");
     const result = query("workflows", { last_ms, under: quota });
     const list = ({ rows, warnings }) => {
-      const shown = rows.filter((row) => matches(q, row.name));
+      const shown = rows.filter((row) => matches(q, row.name)).sort((a, b) => b.last_day_ms - a.last_day_ms);
       const nothing = rows.length ? empty("No workflow matches.") : empty("No work in this period names a workflow.", "raftalloc submit cpu=1 --workflow review-1");
       return [shown.length ? workflowTable(shown, query("cost", { last_ms, quota, by: "workflow" }).data, query("tokens", { last_ms, under: quota, by: "workflow" }).data) : nothing, notes(warnings)];
     };
