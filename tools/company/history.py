@@ -32,11 +32,12 @@ async def create_company(directory: Path) -> tuple[LocalCluster, Counter[str]]:
         await past.wait_leader()
         await _wait_for_reports(past)  # This starts their worker.
         await history.run()
-        await _wait_for_reports(past)
+        await _wait_for_reports(past)  # A worker that lags may not save its progress when it stops.
     cluster = LocalCluster(directory, past.config)
     cluster.start()
     try:
         await cluster.wait_leader()
+        await _wait_for_reports(cluster)
     except BaseException:
         await cluster.stop()
         raise
