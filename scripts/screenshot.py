@@ -19,7 +19,12 @@ IMAGES: Final = Path(__file__).parent.parent / "docs/images"
 LAPTOP: Final = ViewportSize(width=1440, height=900)
 PHONE: Final = ViewportSize(width=390, height=844)
 TIMEOUT_MS: Final = 120_000
-MANUAL: Final = ("queue", "fleet", "workflow")
+MANUAL: Final = {
+    "queue": (".panel", 16),
+    "fleet": (".panel:has-text('Free capacity by pool')", 16),
+    "workflow": (".timeline", 0),
+}
+"""Each picture's page, with the element at which it ends and the margin below that."""
 ADDRESSES: Final = {
     "node": "node?id=train-1",
     "quota": "quota?name=research",
@@ -68,17 +73,18 @@ async def visit(page: Page, address: str) -> None:
     await page.wait_for_selector(SETTLED)
     if address == "queue":  # The estimates follow the rows.
         await page.wait_for_selector("td[data-label='Estimated start'] strong")
+        await page.wait_for_selector("main:not(:has-text('being estimated'))")
 
 
 async def save_manual(page: Page) -> None:
-    """Save each page without the navigation, and without the space below its last panel."""
-    for name in MANUAL:
+    """Save each page without the navigation, down to its last element."""
+    for name, (selector, margin) in MANUAL.items():
         await visit(page, ADDRESSES.get(name, name))
         main = await page.locator("main").bounding_box()
-        panel = await page.locator("main .panel").last.bounding_box()
+        last = await page.locator(f"main {selector}").last.bounding_box()
         assert main
-        assert panel
-        main["height"] = min(panel["y"] + panel["height"] + 24 - main["y"], 1000)
+        assert last
+        main["height"] = last["y"] + last["height"] + margin - main["y"]
         await page.screenshot(path=IMAGES / f"ui-{name}.png", clip=main, full_page=True)
 
 

@@ -2,20 +2,21 @@
 
 import asyncio
 import re
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
-from typer.testing import CliRunner
 
 from raftalloc.api.v1 import allocator_pb2, reservations_pb2
-from raftalloc.cli.main import app
 from tests.web.locators import cells, figure, panel
 from tests.web.support import serve_site
 from tools.company.history import DAYS, create_company
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(900)]
 
+RAFTALLOC = [sys.executable, "-c", "from raftalloc.cli.main import main; main()"]
 MONEY = r"[0-9,]+\.[0-9]+"
 HAS_CURVE = """canvas => {
   const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
@@ -70,7 +71,7 @@ def test_cost_page_of_each_month_equals_the_command(site):
     assert len(months) >= 2
     for month in months:
         options = ["--month", month, "--config", site.cluster.config.path, "--timeout", "120"]
-        printed = CliRunner().invoke(app, ["analyze", "cost", *options]).stdout
+        printed = subprocess.check_output([*RAFTALLOC, "analyze", "cost", *options], text=True)
         main = site.visit("cost", month=month)
         total = re.search(rf"Total: ({MONEY})", printed)[1]
         expect(figure(main, "Charged to tenants")).to_have_text(total)
