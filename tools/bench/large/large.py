@@ -196,7 +196,7 @@ async def _call_steadily(client: Client, seconds: float) -> float:
 
 
 def relate(figures: Figures) -> None:
-    """With pages open, the p99 should be at most twice that without, and no worse than the baseline's."""
+    """With pages open, the p99 should be at most 1.5 times that without, and no worse than the baseline's."""
     for read in READS:
         figures.relate(f"{read} / {BASELINE}", (NAME, read), [(NAME, f"{read}, {BASELINE}", 1.0)])
     over = NAME, "p99, ten pages"
