@@ -85,7 +85,7 @@ function holdings(rows) {
   const live = rows.filter((row) => row.state === "LIVE");
   const totals = {};
   for (const [kind, amount] of live.flatMap((row) => Object.entries(row.resources))) totals[kind] = (totals[kind] ?? 0) + amount;
-  return live.length > 0 && panel("Holds now", resources(totals), muted(count(live.length, "allocation")));
+  return live.length > 0 && panel("Holds now", h("div.padded", resources(totals)), muted(count(live.length, "allocation")));
 }
 
 function workTimeline(rows, use, now) {
