@@ -9,7 +9,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from raftalloc.api.v1 import allocator_pb2, analytics_pb2, throttle_pb2
+from raftalloc.api.v1 import allocator_pb2, analytics_pb2, throttle_pb2, types_pb2
 from raftalloc.client.rpc.transport import Transport
 from raftalloc.errors import Rejected
 from raftalloc.server.rpc import SERVICES
@@ -76,7 +76,7 @@ class Workload:
     transport: Transport
     counts: Counter[str] = field(default_factory=Counter)
     _random: Random = field(default_factory=lambda: Random(0))
-    _running: list[tuple[int, Job, allocator_pb2.Allocation]] = field(default_factory=list)
+    _running: list[tuple[int, Job, types_pb2.Allocation]] = field(default_factory=list)
 
     def pick_step_ms(self) -> int:
         return self._random.randint(40 * MINUTE_MS, 120 * MINUTE_MS)
@@ -104,7 +104,7 @@ class Workload:
 
     async def submit(
         self, job: Job, workflow_id: str, duration_ms: int
-    ) -> list[allocator_pb2.Allocation]:
+    ) -> list[types_pb2.Allocation]:
         """Return a job's allocation, if it starts at once. One that waits runs for its whole duration."""
         request = allocator_pb2.AllocateRequest(
             agent_type=job.agent_type,
@@ -123,7 +123,7 @@ class Workload:
         self.counts["jobs"] += 1
         return list(response.granted.allocations)
 
-    async def _finish(self, job: Job, allocation: allocator_pb2.Allocation) -> None:
+    async def _finish(self, job: Job, allocation: types_pb2.Allocation) -> None:
         holder = {
             "allocation_id": allocation.id,
             "agent_id": allocation.agent_id,
