@@ -19,6 +19,7 @@ from raftalloc.values.times import DAYS_FROM_TODAY, is_bare_date, is_relative_ti
 from raftalloc.values.zones import parse_zone
 from raftalloc.web.arguments import require_unit, take_duration, take_text
 from raftalloc.web.endings import find_drain_ending
+from raftalloc.web.fleet import read_status
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -89,7 +90,7 @@ async def _plan(client: Client, arguments: Arguments) -> _Plan:
     listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
     node = next(iter(listed.nodes), None)
     # An idle cluster's clock lags behind the wall clock.
-    now_ms = max((await client.admin.status()).clock_ms, SystemClock().wall_ms())
+    now_ms = max((await read_status(client)).clock_ms, SystemClock().wall_ms())
     deadline = _parse_time(take_text(arguments, "deadline"), "deadline", zone, now_ms)
     start = _parse_time(take_text(arguments, "start"), "start", zone, now_ms)
     request = build_drain_request(

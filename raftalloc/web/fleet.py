@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.errors import OutcomeUnknown, Unavailable
+from raftalloc.errors import OutcomeUnknown, Unauthenticated, Unavailable
 from raftalloc.web.arguments import parse_message
 
 if TYPE_CHECKING:
@@ -99,12 +99,24 @@ def _percent_taken(capacity: int, used: int, reserved: int) -> int:
     return max(taken * 100 // capacity, 1) if taken else 0
 
 
+async def read_status(
+    client: Client, address: str = "", timeout: float | None = None
+) -> admin_pb2.StatusResponse:
+    """Return a replica's status. Raises `Unauthenticated`, which ends a session, only if the cluster does."""
+    try:
+        return await client.admin.status(endpoint=address, timeout=timeout)
+    except Unauthenticated as error:
+        # A replica checks this call against its own state, which may lack a new token.
+        await client.access.who_am_i(timeout=timeout)
+        raise Unavailable(str(error)) from error
+
+
 async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str, object]]:
     """Return each member with its own status, which is None if it does not respond."""
 
     async def try_status(address: str) -> admin_pb2.StatusResponse | None:
         try:
-            return await client.admin.status(endpoint=address, timeout=STATUS_SECONDS)
+            return await read_status(client, address, STATUS_SECONDS)
         except Unavailable, OutcomeUnknown:
             return None
 
@@ -132,4 +144,4 @@ async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str
 
 async def find_history_start(client: Client, _arguments: Arguments) -> dict[str, int]:
     """Return the time from which past states are available, or 0 if there are no events."""
-    return {"start_ms": (await client.admin.status()).history_from_ms}
+    return {"start_ms": (await read_status(client)).history_from_ms}

@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2, usage_pb2
+from raftalloc.api.v1 import access_pb2, admin_pb2, usage_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
 from raftalloc.errors import InvalidRequest, Unauthenticated, Unavailable
 from raftalloc.server import leadership
+from raftalloc.web.fleet import read_status
 from tests.server.auth.support import HOUR_MS
 from tests.server.support.calls import allocate_request, call_rpc, register
 from tests.server.support.cluster import running_cluster
@@ -17,6 +18,7 @@ from tools.support.waiting import until
 
 pytestmark = pytest.mark.slow
 UTILIZATION = "Usage/Utilization"
+VIEWER = access_pb2.Binding(principal="ada", role="viewer")
 
 
 @asynccontextmanager
@@ -48,6 +50,38 @@ def test_acknowledged_index_or_time_is_not_rejected_or_misread(tmp_path, run, fr
                     assert (await client.usage.utilization(request)).active_allocations == 1
                 with pytest.raises(InvalidRequest, match="beyond the end of the log"):
                     await client.usage.utilization(usage_pb2.UtilizationRequest(at_index=10**6))
+
+    run(scenario())
+
+
+def test_stale_follower_neither_silences_an_idle_client_nor_signs_a_user_out(
+    tmp_path, run, free_ports
+):
+    async def scenario():
+        async with with_stale_follower(tmp_path, free_ports) as (replicas, stale, admin):
+            await admin.access.bind(access_pb2.BindRequest(binding=VIEWER))
+            token = await issue_token(admin, "ada", HOUR_MS)
+            await until(stale.replica.not_ready_reason)
+            async with Client([stale.address], token=token.secret) as idle:
+                idle._router.transport(stale.address)
+                transport = idle._grpc_transports[stale.address]
+                await transport.request_members()
+                (stream,) = transport._streams
+                await asyncio.wait([stream.task])
+                assert "token is unknown" in stream.error.details()
+                assert not idle._refused.is_refused
+
+            addresses = [(await replicas.leader()).address]
+            async with Client(addresses, token=token.secret) as client:
+                with pytest.raises(Unavailable, match="token is unknown"):
+                    await read_status(client, stale.address)
+                with pytest.raises(Unauthenticated):
+                    await client.admin.status(endpoint=stale.address)
+                await client.access.who_am_i()
+                assert not client._refused.is_refused
+                await admin.access.revoke_token(access_pb2.RevokeTokenRequest(token_id=token.id))
+                with pytest.raises(Unauthenticated):
+                    await read_status(client, stale.address)
 
     run(scenario())
 

@@ -210,6 +210,7 @@ class GrpcTransport:
                         finally:
                             del converted  # A cycle with the traceback would keep the channel.
         self._redialer.record_response(now())
+        self._refused.clear()
         try:
             return response_type.FromString(result[0]), result[1]
         except DecodeError as error:
