@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 from raftalloc.api.v1 import allocator_pb2
 from tests.web.locators import cells, panel
 from tests.web.support import open_site
+from tools.support.browser import SETTLED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -16,6 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def running_site(tmp_path_factory, program):
     with open_site(tmp_path_factory.mktemp("ui"), program("chromium"), replicas=1) as site:
         site.run(site.manager.register_node("n", {"cpu": 2000}))
+        site.run(site.manager.set_quota("red", {"cpu": 4}))
         site.open_first_page()
         yield site
 
@@ -48,35 +50,40 @@ def test_part_of_a_list_cannot_be_sorted(site):
     expect(site.visit("queue", q="waiter1").locator("th a").first).to_be_visible()
 
 
-def test_past_shows_no_later_preemption_and_its_links_keep_the_time(site):
+@pytest.mark.parametrize(("role", "quota"), [("admin", ""), ("viewer", "red")])
+def test_past_shows_no_later_preemption_and_its_links_keep_the_time(site, role, quota):
+    page = site.sign_in(site.issue_token(f"{role}1", role, quota)[0])
+    page.wait_for_selector(SETTLED)
     site.run(site.manager.register_node("db", {"db_connections": 99}, provider=True))
     allocator = site.manager.client.allocator
 
-    def grant():
-        granted_id = site.submit("lab", resources={"db_connections": 1000}, workflow_id="flow")
+    def grant(workflow_id=""):
+        owner = {"agent_type": "red", "workflow_id": workflow_id}
+        granted_id = site.submit("lab", resources={"db_connections": 1000}, **owner)
         return site.run(allocator.get(allocator_pb2.GetRequest(id=granted_id))).allocation
 
-    held = grant()
+    held = grant(f"{role}_flow")
     while grant().granted_ms == held.granted_ms:
         pass
     at = datetime.fromtimestamp(held.granted_ms / 1000, UTC).isoformat(timespec="milliseconds")
     end = allocator_pb2.TerminateRequest(allocation_id=held.id, reason="swap", grace_ms=1_800_000)
     site.run(allocator.terminate(end))
 
-    main = site.visit("allocation", id=held.id)
+    main = site.visit("allocation", page, id=held.id)
     expect(panel(main, "Decision")).to_contain_text("Granted")
     expect(panel(main, "Preemption")).to_contain_text("Preempting")
-    main = site.visit("allocation", id=held.id, at=at)
+    main = site.visit("allocation", page, id=held.id, at=at)
     expect(panel(main, "Decision")).to_contain_text("Granted")
     expect(main).not_to_contain_text("Preempt")
-    main.get_by_role("link", name="flow").click()
+    main.get_by_role("link", name=f"{role}_flow").click()
     expect(cells(main, "ID")).to_have_text([str(held.id)])
-    assert "at=" in site.page.url
-    main = site.visit("allocations", state="idle", at=at)
+    assert "at=" in page.url
+    main = site.visit("allocations", page, state="idle", at=at)
     expect(main).to_contain_text("Idle times are known only for the present")
 
     end.grace_ms = 0
     site.run(allocator.terminate(end))
-    main = site.visit("allocation", id=held.id)
+    main = site.visit("allocation", page, id=held.id)
     expect(panel(main, "Details")).to_contain_text("End reason")
     expect(panel(main, "Decision")).to_contain_text("Granted")
+    page.context.close()

@@ -208,6 +208,15 @@ def test_sample_of_holders_does_not_change_the_search_for_a_deadlock(
     assert holder_scans.all_holders_wait(harness.state, shortage) == (idle_holder is None)
 
 
+def test_sample_of_holders_leaves_out_the_holders_of_other_kinds(monkeypatch):
+    monkeypatch.setattr(holder_scans, "_SAMPLE_ROWS", 2)
+    harness = Harness(node("box", cpu=2000, memory=2), replicas=None)
+    for n in range(2):
+        harness.submit(allocate(f"a{n}", cpu=1000), allocate("other", memory=1))
+    harness.submit(*(allocate(f"a{n}", wait_ms=HOUR_MS, cpu=1000) for n in range(2)))
+    assert holder_scans.all_holders_wait(harness.state, holder_scans.Shortage("cpu"))
+
+
 def test_explanation_counts_only_the_waiters_of_its_agent():
     state = customers_at_their_limit(acme=5, bolt=3, cora=1)
     queued = state.queue.requests[min(state.queue.requests)].queued
