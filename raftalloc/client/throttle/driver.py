@@ -18,6 +18,7 @@ from raftalloc.client.throttle.bill import LANE, Bill
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.known_lists import KnownLists
 from raftalloc.client.throttle.pricing.loader import loader
+from raftalloc.client.throttle.refusals import RECHECK_S
 from raftalloc.client.throttle.reports import REPORT_WAIT_S, Report, Reports, size_of
 from raftalloc.client.throttle.state import (
     TOKEN_REQUEST_DEADLINE_S,
@@ -81,6 +82,7 @@ class Driver:
         self._reminder: asyncio.Task[None] | None = None
         self._is_woken = False
         self._is_closed = False
+        self._refusal_recorded_at = -math.inf
         _drivers[id(self)] = self
 
     @property
@@ -163,6 +165,15 @@ class Driver:
                     return
                 state.ask_pricing(now)
             yield min(max((now - started_at) / 4, PRICING_POLL_S_MIN), PRICING_POLL_S_MAX)
+
+    def may_record_refusal(self) -> bool:
+        """Return True at most once per `RECHECK_S`, and never during an outage."""
+        with self.lock:
+            now = clock()
+            if self.state.is_in_outage or now - self._refusal_recorded_at < RECHECK_S:
+                return False
+            self._refusal_recorded_at = now
+            return True
 
     async def close(self) -> None:
         """Fail the waiters, and try once to report use and release the hold."""

@@ -428,6 +428,11 @@ def await_reply(limiter: RateLimiter | SyncRateLimiter, model: str) -> Iterator[
         yield from driver.await_pricing(0)
 
 
+def may_record_refusal(limiter: RateLimiter | SyncRateLimiter, model: str) -> bool:
+    """Return whether to send a token request for a refused model. Each is paced, and writes to the log."""
+    return limiter._driver_for(model).may_record_refusal()
+
+
 def other_model(limiter: RateLimiter | SyncRateLimiter, model: str) -> OtherModel:
     """Prepare to bill one call to a model for which it has no permit."""
     return OtherModel(limiter._driver_for(model))

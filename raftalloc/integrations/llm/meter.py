@@ -11,7 +11,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc import CallOutcome, TokenUsage
-from raftalloc.client.throttle.limiter import known_lists, other_model, quota_key
+from raftalloc.client.throttle.limiter import (
+    known_lists,
+    may_record_refusal,
+    other_model,
+    quota_key,
+)
 from raftalloc.client.throttle.permit import bind_to_loop
 from raftalloc.client.throttle.pricing.billable import Counts
 from raftalloc.client.throttle.pricing.calls import charges_fee
@@ -231,7 +236,9 @@ class Meter:
                     for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
                         await asyncio.sleep(delay)
                 except Rejected:
-                    if _is_unrecorded(admission, plan, known):
+                    if _is_unrecorded(admission, plan, known) and may_record_refusal(
+                        limiter, plan.model
+                    ):
                         with contextlib.suppress(RaftallocError):
                             _refund(await limiter.acquire(model=plan.model, timeout=0))
                     raise
@@ -274,7 +281,9 @@ class Meter:
                     for delay in check_models(limiter, plan.model, plan.models, is_stale=is_stale):
                         time.sleep(delay)
                 except Rejected:
-                    if _is_unrecorded(admission, plan, known):
+                    if _is_unrecorded(admission, plan, known) and may_record_refusal(
+                        limiter, plan.model
+                    ):
                         with contextlib.suppress(RaftallocError):
                             _refund(limiter.acquire(model=plan.model, timeout=0))
                     raise

@@ -6,7 +6,10 @@ import time
 import httpx
 import pytest
 
+from raftalloc import SyncRateLimiter
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.client.throttle import driver
+from raftalloc.client.throttle.state import LimiterState
 from raftalloc.integrations.llm import Tokens, allowed_models, meter, rate_limited
 from raftalloc.integrations.llm.call import NetworkErrors
 from tests.integrations.llm.support import NO_ROOTS, PROMPT, create, expect_cost
@@ -150,3 +153,22 @@ def test_cluster_records_the_refusal_of_a_model(team, http):
         team.manager.asynchronous.client.analytics.bottlenecks(request)
     ).bottlenecks
     assert found.description == f"model dear is not on the list of quota {team.name}"
+
+
+@pytest.mark.parametrize(("is_in_outage", "asked"), [(False, ["dear", "rare"]), (True, [])])
+def test_repeated_refusals_do_not_wait_for_the_cluster(
+    team, http, monkeypatch, is_in_outage, asked
+):
+    team.set_quota(models="mock")
+    acquire, models = SyncRateLimiter.acquire, []
+
+    def record(limiter, **arguments):
+        models.append(arguments["model"])
+        return acquire(limiter, **arguments)
+
+    monkeypatch.setattr(SyncRateLimiter, "acquire", record)
+    monkeypatch.setattr(driver, "RECHECK_S", 3600)
+    monkeypatch.setattr(LimiterState, "is_in_outage", is_in_outage)
+    for model in ("dear", "rare") * 3:
+        assert http.post(CHAT, json=PROMPT | {"model": model}).status_code == 403
+    assert models == asked
