@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 from raftalloc.api.json_form import to_json
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.drains import build_drain_request, find_replaced
+from raftalloc.core.model.fleet.pools import POOL_ATTRIBUTE
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.runtime.system import SystemClock
 from raftalloc.values.text import quote, tidy
@@ -48,12 +49,13 @@ class _Plan(NamedTuple):
     preview: dict[str, object]
     allocations_count: int
     deadline: _Time
+    pool: str
 
 
 async def preview_drain(client: Client, arguments: Arguments) -> dict[str, object]:
     """Return what the typed times stand for, what they would replace, and when the work would end."""
     plan = await _plan(client, arguments)
-    ending = await find_drain_ending(client, plan.request, plan.deadline.describe())
+    ending = await find_drain_ending(client, plan.request, plan.pool, plan.deadline.describe())
     return {"plan": plan.preview, "ending": ending}
 
 
@@ -62,7 +64,7 @@ async def drain(client: Client, arguments: Arguments) -> dict[str, object]:
 
     The result has the preview, the instants that apply, and what became of the allocations.
     """
-    request, preview, count_before, _ = await _plan(client, arguments)
+    request, preview, count_before, *_ = await _plan(client, arguments)
     if arguments.get("previewed") != preview:
         raise Rejected(
             "PREVIEW_CHANGED",
@@ -110,7 +112,9 @@ async def _plan(client: Client, arguments: Arguments) -> _Plan:
             {"start_ms": each.start_ms, "end_ms": each.end_ms} for each in replaced.windows
         ],
     }
-    return _Plan(request, preview, node.allocations_count if node else 0, deadline)
+    node = node or fleet_pb2.Node()
+    pool = node.attributes.get(POOL_ATTRIBUTE, "")
+    return _Plan(request, preview, node.allocations_count, deadline, pool)
 
 
 def _parse_time(typed: str, field: str, zone: str, now_ms: int) -> _Time:

@@ -2,9 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2
 from raftalloc.api.v1.simulation_pb2 import WhatIfRequest, WhatIfStep
-from raftalloc.errors import Rejected, Unavailable
+from raftalloc.core.model.cluster.access import VIEW
+from raftalloc.errors import Forbidden, Rejected, ReplicaFailed, Unavailable
 from raftalloc.web.arguments import parse_message
 
 if TYPE_CHECKING:
@@ -31,11 +32,13 @@ async def preview_terminate(client: Client, arguments: Arguments) -> dict[str, E
 
 
 async def find_drain_ending(
-    client: Client, request: fleet_pb2.DrainRequest, deadline: Ending | None
+    client: Client, request: fleet_pb2.DrainRequest, pool: str, deadline: Ending | None
 ) -> Ending | None:
     """Return when a node's work would end, or None as above. `deadline` is the typed one."""
     if deadline == {"delay_ms": 0}:
         return deadline
+    if not await _may_simulate(client, pool):
+        return None
     if (outcome := await _simulate(client, WhatIfStep(drain=request))) is None:
         return None
     ends_ms = outcome.drained.ends_ms
@@ -46,11 +49,18 @@ async def find_drain_ending(
     return {"at_ms": ends_ms} if ends_ms else {}
 
 
+async def _may_simulate(client: Client, pool: str) -> bool:
+    """A custom role can manage a pool without viewing all of it. A simulation would record a denial."""
+    grants = (await client.access.who_am_i(access_pb2.WhoAmIRequest())).grants
+    bindings = (each.binding for each in grants if VIEW in each.permissions)
+    return any(not each.quota and each.pool in ("", pool) for each in bindings)
+
+
 async def _simulate(client: Client, step: WhatIfStep) -> WhatIfOutcome | None:
-    """Return None if the simulator is busy, which must not keep an operator from acting."""
+    """Return None if the simulation fails, which must not keep an operator from acting."""
     try:
         (outcome,) = (await client.simulation.what_if(WhatIfRequest(steps=[step]))).outcomes
-    except Unavailable:
+    except Unavailable, ReplicaFailed, Forbidden:
         return None
     if outcome.HasField("rejected"):
         rejected = outcome.rejected

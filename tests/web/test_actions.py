@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2, fleet_pb2, simulation_pb2
-from raftalloc.errors import InvalidRequest, Overloaded, Rejected
+from raftalloc.api.v1 import access_pb2, admin_pb2, fleet_pb2, simulation_pb2
+from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, Rejected, ReplicaFailed
 from raftalloc.web import actions
 
 MINUTE_MS = 60_000
@@ -29,6 +29,8 @@ class Dialog:
         self.node = self.client.fleet.list_nodes.return_value.nodes.add()
         self.client.fleet.drain.return_value = fleet_pb2.NodeChangeResponse()
         self.client.simulation.what_if.return_value = simulation_pb2.WhatIfResponse(outcomes=[{}])
+        self.identity = self.client.access.who_am_i.return_value = access_pb2.WhoAmIResponse()
+        self.identity.grants.add(permissions=["view"])
         self.preview = self._run("preview_drain")["plan"]
 
     def confirm(self, after_ms=0):
@@ -122,8 +124,21 @@ def test_allocations_without_time_to_move_count_as_ended(deadline, counts):
     assert [int(result[f"{each}_count"]) for each in ("moving", "staying", "ended")] == counts
 
 
-def test_busy_simulator_does_not_prevent_a_drain():
+@pytest.mark.parametrize("error", [Overloaded, ReplicaFailed, Forbidden])
+def test_failed_simulation_does_not_prevent_a_drain(error):
     dialog = Dialog(deadline="30m")
-    dialog.client.simulation.what_if.side_effect = Overloaded("too many callers")
+    dialog.client.simulation.what_if.side_effect = error("no simulation")
     assert dialog._run("preview_drain") == {"plan": dialog.preview, "ending": None}
     assert dialog.confirm().deadline_ms == NOW_MS + 30 * MINUTE_MS
+
+
+@pytest.mark.parametrize(
+    ("scope", "count"), [({"pool": "lab"}, 1), ({"pool": "other"}, 0), ({"quota": "vision"}, 0)]
+)
+def test_drain_is_simulated_only_if_that_records_no_denial(scope, count):
+    dialog = Dialog(deadline="30m")
+    dialog.node.attributes["pool"] = "lab"
+    dialog.identity.grants[0].binding.CopyFrom(access_pb2.Binding(**scope))
+    dialog.client.simulation.what_if.reset_mock()
+    assert dialog._run("preview_drain")["plan"] == dialog.preview
+    assert dialog.client.simulation.what_if.call_count == count
