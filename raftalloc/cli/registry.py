@@ -102,7 +102,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "export": CommandSpec(
             "integrations.export",
             "app",
-            "Export the set-up, or keep cluster data in PostgreSQL or Redis.",
+            "Export the set-up, keep cluster data in PostgreSQL or Redis, or post alerts.",
         ),
         "quota": CommandSpec("quota.main", "app", "Manage quotas and budgets."),
         "limit": CommandSpec("limit.main", "app", "Manage rate limits and circuit breakers."),

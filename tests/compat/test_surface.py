@@ -55,6 +55,7 @@ def test_released_exports_resolve():
     assert [name for name in exports if not hasattr(raftalloc, name)] == []
 
 
+CALL_LOGGER = "raftalloc.calls"
 SPAN_NAMESPACES = (
     "apply",
     "batch",
@@ -79,5 +80,5 @@ def test_module_paths_in_strings_resolve():
     paths = [text for text in literals if re.fullmatch(r"raftalloc(?!\.api\.)(\.\w+)+", text)]
     assert paths
     for path in paths:
-        if path.split(".")[1] not in SPAN_NAMESPACES:
+        if path.split(".")[1] not in SPAN_NAMESPACES and path != CALL_LOGGER:
             resolve_name(path)

@@ -110,10 +110,17 @@ def add_other_work(site):
     site.run(call_llm(client, LONG, LONG, input_tokens=900_000))
 
 
+def age_calls(route):
+    """Answer as if the last call were old. A workflow is live for some minutes after one."""
+    data = {"first_ms": 1, "last_ms": 2, "is_calling": False}
+    route.fulfill(body=encode({"data": data, "age_ms": 0, "lifetime_ms": 60_000}))
+
+
 def test_an_ended_workflow_is_found_with_its_timeline_usage_and_budget(site):
     main = site.visit("search", q="VIEW-7")
-    panel(main, "Workflows").get_by_role("link", name=FLOW).click()
-    expect(main.locator("h1 bdi")).to_have_text(FLOW)  # Its state depends on the age of its call.
+    with site.page.route("**/query/workflow_calls", age_calls):
+        panel(main, "Workflows").get_by_role("link", name=FLOW).click()
+        expect(main.locator("h1 .badge")).to_have_text("ended")
     expect(cells(main, "Outcome")).to_contain_text(
         [f"preempted for {site.urgent}", "by local: wrong data set", "duplicate", "rejected"]
     )

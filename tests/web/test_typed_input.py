@@ -96,6 +96,19 @@ def test_audit_log_finds_a_part_of_a_principal(site, part, principal):
     assert set(cells(main, "Principal").all_inner_texts()) == {principal}
 
 
+def test_budget_warning_is_exported_and_the_audit_page_says_where_it_is(site):
+    site.run(site.manager.set_quota("thrifty", budgets={"cost": "10/7d"}))
+    site.run(site.manager.adjust_spending("thrifty", "cost", 9, reason="invoice"))
+    expect(site.visit("audit", kind="all", name="thrifty")).to_contain_text("BudgetReached")
+    main = site.visit("audit", name="thrifty")
+    expect(main).to_contain_text("ApplyQuotas")
+    expect(main).not_to_contain_text("BudgetReached")
+    expect(main.locator(".summary")).to_contain_text("choose Everything")
+    with site.page.expect_download() as started:
+        main.get_by_role("button", name="Export CSV").click()
+    assert "BudgetReached" in started.value.path().read_text()
+
+
 def test_token_budget_is_shown_exactly(site):
     main = site.visit("quota", name="team")
     expect(cells(main, "Available")).to_have_text("1,234,567")

@@ -20,6 +20,10 @@ from raftalloc.values.selectors import separate_conditions
         ("10h/5h,preempt 100 hours/month", ["10h/5h,preempt", "100 hours/month"]),
         ("5 10/day", ["5", "10/day"]),
         ("500 USD/month", ["500 USD/month"]),
+        ("USD 500/month", ["USD 500/month"]),
+        ("5€ 50€/day", ["5€", "50€/day"]),
+        ("1h/1h +5h/day PT9H/week", ["1h/1h", "+5h/day", "PT9H/week"]),
+        ("50/day none", ["50/day", "none"]),
     ],
 )
 def test_budgets_are_split_before_each_amount(text, budgets):
@@ -27,7 +31,12 @@ def test_budgets_are_split_before_each_amount(text, budgets):
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"), [("500 USD/month", "currency"), ("50/day, 300/month", "second budget")]
+    ("text", "cause"),
+    [
+        ("500 USD/month", "currency"),
+        ("USD 500/month", "currency"),
+        ("50/day, 300/month", "second budget"),
+    ],
 )
 def test_invalid_budget_names_its_cause(text, cause):
     with pytest.raises(InvalidRequest, match=cause):

@@ -238,20 +238,27 @@ def project(
     calls: RecentCalls,
     now_ms: int,
     others: Iterable[Spender] = (),
+    *,
+    with_heavy: bool = True,
 ) -> Projection:
-    """Project a budget until it renews, while the `others` beside and above it refuse what they must."""
+    """Project a budget until it renews, while the `others` beside and above it refuse what they must.
+
+    Without `with_heavy`, both times are the expected one, which halves the work.
+    """
+    if budget.left <= 0:
+        return Projection(now_ms, now_ms)
     own = Spender(budget, pattern, calls)
-    unlimited = _project_repeated(own, (), now_ms)
+    unlimited = _project_repeated(own, (), now_ms, with_heavy)
     if not unlimited.earliest_ms:  # Other budgets can only lower the spending.
         return unlimited
     limiters = [each for each in others if _stops(each.budget, budget)]
     limiters.sort(key=lambda each: (each.budget.period_ms, -len(each.budget.above)))
-    repeated = _project_repeated(own, limiters, now_ms) if limiters else unlimited
+    repeated = _project_repeated(own, limiters, now_ms, with_heavy) if limiters else unlimited
     if not (budget.one_off_rate and repeated.exhausted_ms):
         return repeated
     # Only other spending can use what the one-off allocations leave.
     rest, *others = map(_without_one_offs, (own, *limiters))
-    at_ms = _project_repeated(rest, others, now_ms).exhausted_ms
+    at_ms = _project_repeated(rest, others, now_ms, with_heavy=False).exhausted_ms
     return repeated._replace(exhausted_ms=at_ms and max(at_ms, repeated.exhausted_ms))
 
 
@@ -280,19 +287,20 @@ def _stops(limiter: BudgetBalance, budget: BudgetBalance) -> bool:
     return limiter.kind == TOKENS and is_of_calls
 
 
-def _project_repeated(own: Spender, limiters: Sequence[Spender], now_ms: int) -> Projection:
+def _project_repeated(
+    own: Spender, limiters: Sequence[Spender], now_ms: int, with_heavy: bool
+) -> Projection:
     """Suppose that new work replaces what ends."""
     budget = own.budget
     count = ROLLING_HOURS if budget.period == ROLLING else (budget.ends_ms - now_ms) // HOUR_MS + 2
     demands = [_expect_rates(*each, now_ms, count) for each in (own, *limiters)]
     balances = [each.budget for each in limiters]
     times = []
-    for rates in zip(*demands, strict=True):
+    for rates in list(zip(*demands, strict=True))[: 2 if with_heavy else 1]:
         wanted, *curves = (Curve.from_rates(each, now_ms) for each in rates)
         times.append(_exhaustion_ms(budget, _limit(budget, wanted, balances, curves), now_ms))
-    expected_ms, heavy_ms = times
     # Heavy spending can exhaust another budget first.
-    return Projection(expected_ms, min(filter(None, times), default=heavy_ms))
+    return Projection(times[0], min(filter(None, times), default=0))
 
 
 def _expect_rates(

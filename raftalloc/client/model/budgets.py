@@ -59,9 +59,10 @@ _AT_ZERO: Final = {
 }
 _WARN: Final = "warn="
 _BETWEEN_BUDGETS: Final = re.compile(
-    r"(?:[,;]? |(?<=[a-z%])[,;])(?=[$€£¥]?\.?[0-9]|none/)", re.IGNORECASE
+    r"(?<!^[a-z]{3})(?:[,;]? |(?<=[a-z%])[,;])(?=(?:[$€£¥+.]{0,3}|PT?)[0-9]|none\b)", re.IGNORECASE
 )
-"""A separator before an amount. A comma between digits groups thousands."""
+"""A separator before an amount. A comma between digits groups thousands, and `USD 5` is one amount."""
+_SPACE_IN_BUDGET: Final = re.compile(r" (?=[/=,;])|(?<=[/=]) |(?<=[$€£¥])(?<![0-9].) ")
 _WARNING_PERCENT: Final = re.compile(r"[0-9]{1,2}(\.[0-9])?")
 
 
@@ -187,7 +188,7 @@ def parse_budgets(specs: Any, *, field: str, per_workflow: bool = False) -> list
 
 def split_budgets(text: str) -> list[str]:
     """Split typed text such as `50/day, refuse 300/month` into its budgets."""
-    text = re.sub(r" (?=[/=,;])|(?<=[/=$€£¥]) ", "", " ".join(text.split())).strip(" ,;")
+    text = _SPACE_IN_BUDGET.sub("", " ".join(text.split())).strip(" ,;")
     return _BETWEEN_BUDGETS.split(text) if text else []
 
 

@@ -147,7 +147,8 @@ class SpendingMonitor:
             [each.budget.key for each in state.budgets.by_row[row]].index(account.budget.key)
         ]
         higher = (each for row in above for each in self._list_spenders(row, now_ms))
-        return project(*own, now_ms, work.counted(chain(beside, higher), 500)).exhausted_ms
+        others = work.counted(chain(beside, higher), 500)
+        return project(*own, now_ms, others, with_heavy=False).exhausted_ms
 
     def _list_spenders(self, row: int, now_ms: int) -> list[Spender]:
         return [

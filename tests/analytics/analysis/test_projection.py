@@ -203,3 +203,23 @@ def test_budget_that_lets_running_work_go_on_does_not_limit_another():
     log = start({"cost": ["5/day,refuse", "100/month"]})
     log.at(1, allocate(cpu=1000))
     assert hours_by_budget(log) == pytest.approx({"a day": 5, "a month": 100}, abs=0.1)
+
+
+def test_other_budgets_are_not_read_for_one_that_is_spent_or_lasts():
+    log = start({"cost": ["1/day", "100000/month"]})
+    assert call(log, 1)
+    now_ms = log.state.now_ms
+    others = map(pytest.fail, ["another budget was read"])
+    times = [
+        project(each, None, RecentCalls(), now_ms, others, with_heavy=False).exhausted_ms
+        for each in budget_balances(log.state, log.state.budgets.by_row, now_ms)
+    ]
+    assert times == [now_ms, 0]
+
+
+def test_soft_budget_above_does_not_limit_another():
+    log = start({})
+    log.at(1, set_quota("top", budgets={"cost": "5/day"}, enforcement="soft"))
+    log.at(1, set_quota("a", parent="top", budgets={"cost": "100/month"}))
+    log.at(1, allocate(cpu=1000))
+    assert hours_by_budget(log)["a month"] == pytest.approx(100, abs=0.1)

@@ -87,7 +87,7 @@ MUTANTS = {
     ),
     "release-leaves-replacement": Mutant(
         "slow-cleanup",
-        2,
+        10,
         edit(
             AllocationTracker.release,
             "await release_replacements(self._client, replacement_id)",
@@ -96,7 +96,7 @@ MUTANTS = {
     ),
     "renewal-counts-from-reply": Mutant(
         "unwarned",
-        20,
+        63,
         edit(KeepAlive._run, "expires_at = sent_at + ttl_s", "expires_at = loop.time() + ttl_s"),
     ),
     "cancelled-waiter-stays": Mutant(
@@ -123,7 +123,7 @@ MUTANTS = {
     "listing-renews-at-once": Mutant(
         "overstay", 3, edit(Allocation._resume, "renews_from = renews_from", "renews_from = 0")
     ),
-    "replacement-outlasts-dead-holder": Mutant("overstay", 43, _keep_replacements_until_deadline),
+    "replacement-outlasts-dead-holder": Mutant("overstay", 41, _keep_replacements_until_deadline),
     "surge-ignores-lease": Mutant(
         "slow-renewal", 15, lambda: mock.patch.object(surge, "LEASE_SHARE", 100)
     ),

@@ -148,10 +148,8 @@ def proxy(
       # Serve OpenAI at http://127.0.0.1:8080/openai, with the key in a variable
       raftalloc proxy openai=https://api.openai.com \
         --api-key-env openai=OPENAI_API_KEY
-      # Serve a local model that needs no key, under the rate limit llama
-      raftalloc proxy llama=http://127.0.0.1:8000 --port 8081
-      # Record each call, and bill it to the end user that it names
-      raftalloc proxy llama=http://127.0.0.1:8000 \
+      # Serve a local model under the rate limit llama, and log its end users
+      raftalloc proxy llama=http://127.0.0.1:8000 --port 8081 \
         --call-log calls.jsonl --workflow-from user
     """
     configured = parse_upstreams(

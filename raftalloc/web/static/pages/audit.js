@@ -10,8 +10,10 @@ import { pager, serverPage, table } from "../widgets/table.js";
 
 const CHANGES = ["access", "budget", "cluster", "denial", "disclosure", "node", "pool", "price", "queue", "quota", "rate_limit", "reservation"];
 const KINDS = [...CHANGES, "allocation", "rejection"].sort();
-// The cluster makes these changes by itself, and a failing provider or a month of workflows causes many.
-const AUTOMATIC = ["BreakerChanged", "BudgetReached", "ProviderBlocked", "ProviderPaused", "RateAdapted", "ReservationOpened"];
+// The cluster makes these changes by itself, and a failing provider causes many.
+const AUTOMATIC = ["BreakerChanged", "ProviderBlocked", "ProviderPaused", "RateAdapted", "ReservationOpened"];
+// A month of workflows causes many of these. An export has room for them.
+const UNLISTED = [...AUTOMATIC, "BudgetReached"];
 const FORMATS = [["csv", "Export CSV"], ["jsonl", "Export signed log"]];
 
 export default {
@@ -20,7 +22,8 @@ export default {
   view({ principal = "", name = "", kind = "", after = "" }) {
     const [last_ms, picker] = rangePicker(["1h", "24h", "7d", "30d", "90d"], "7d");
     const filter = { last_ms, principal_contains: principal.trim(), name_contains: name.trim(), kinds: kind === "all" ? [] : kind ? [kind] : CHANGES };
-    const result = query("audit", { ...filter, cursor: after, ...(!kind && { excluded_events: AUTOMATIC }) });
+    const result = query("audit", { ...filter, cursor: after, ...(!kind && { excluded_events: UNLISTED }) });
+    const exported = { ...result.args, cursor: undefined, ...(!kind && { excluded_events: AUTOMATIC }) };
     const reason = result.data ? "" : (result.error?.message ?? "Loading");
     const list = ({ records, cursor, has_more, warnings }) => [
       records.length ? recordTable(serverPage(records, has_more)) : empty(has_more ? "No record matches so far. The next page searches further back." : "No record matches."),
@@ -28,8 +31,8 @@ export default {
       notes(warnings),
     ];
     return {
-      summary: "Every change, with its principal and the previous value. The newest is first.",
-      controls: FORMATS.map(([format, label]) => actionButton(label, reason, () => download(`raftalloc-audit.${format}`, { ...result.args, cursor: undefined, format }))),
+      summary: `Changes with their principals and previous values, newest first.${kind ? "" : " For allocations, budget warnings and other automatic records, choose Everything."}`,
+      controls: FORMATS.map(([format, label]) => actionButton(label, reason, () => download(`raftalloc-audit.${format}`, { ...exported, format }))),
       content: [
         // Each change of a filter would be denied and recorded again.
         result.error?.code !== "Forbidden" && h(
