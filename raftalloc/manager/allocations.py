@@ -8,7 +8,6 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.long_waits import BLOCKS_LOOP
 from raftalloc.client.handles.reuse import reuse_error
 from raftalloc.client.handles.session import discard_all
 from raftalloc.client.model.names import check_name
@@ -27,7 +26,7 @@ from raftalloc.manager.dropped_handles import hand_out
 from raftalloc.manager.misuse import AsyncOnly
 from raftalloc.manager.placed_request import PlacedRequest
 from raftalloc.manager.requires.holds import Owner
-from raftalloc.manager.requires.self_waits import SelfWaitGuard
+from raftalloc.manager.self_waits import SelfWaitGuard
 from raftalloc.manager.sync_handles import not_a_decorator
 from raftalloc.values.quantities import Amount
 
@@ -201,10 +200,11 @@ class AllocationMixin(ManagerBase):
         messages = list(map(_to_message, requests))  # Validate every request before sending any.
         if not (largest_first and messages):
             return await self._session().gather(map(self.allocate_resources, requests))
-        BLOCKS_LOOP.set(Owner.of_request().blocks_loop)
+        blocks_loop = Owner.of_request().blocks_loop
         connection = self._connect()
         return await connection.thread.call(
-            connection.background.allocate_largest_first(messages), discard_all
+            connection.background.allocate_largest_first(messages, blocks_loop=blocks_loop),
+            discard_all,
         )
 
     async def allocations_of(

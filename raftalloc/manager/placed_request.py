@@ -3,19 +3,12 @@
 import os
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.client.handles.long_waits import WAIT_NOTE
-from raftalloc.client.handles.pinning import (
-    PLACEMENT,
-    Placement,
-    as_placed,
-    check_host_size,
-    needs_node,
-)
+from raftalloc.client.handles.pinning import check_host_size, needs_node
 from raftalloc.client.handles.waiting.deadline import WaitDeadline
 from raftalloc.errors import Rejected
 from raftalloc.manager.acquire_options import check_node_id
 from raftalloc.manager.missing_cluster import add_advice, set_remedy
-from raftalloc.manager.requires.self_waits import SelfWaitGuard, is_available
+from raftalloc.manager.self_waits import SelfWaitGuard, is_available
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -53,23 +46,20 @@ class PlacedRequest:
         if options.get("local") is not False and needs_node(message):
             message.local.hostname = connection.tracked_hostname or os.uname().nodename
             message.local.required = bool(options.get("local"))
-        self._placement = Placement()
         deadline = WaitDeadline.of(self._client, message, now=connection.thread.loop.time)
         self._guard = SelfWaitGuard(
             connection.background, message, is_decorated=is_decorated, deadline=deadline
         )
+        self._context = self._guard.context
+        if not options.get("local"):
+            self._context.pin_advice = _LOCAL_NOTE
 
     async def acquire(self) -> Allocation:
-        placement = PLACEMENT.set(self._placement)
-        note = WAIT_NOTE.set(self._describe_default)
         try:
             return await self._guard.acquire()
         except Rejected as error:
             await self._explain(error)
             raise
-        finally:
-            WAIT_NOTE.reset(note)
-            PLACEMENT.reset(placement)
 
     async def is_available(self) -> bool:
         """Return whether the request would be granted at once."""
@@ -78,8 +68,8 @@ class PlacedRequest:
     async def _explain(self, error: Rejected) -> None:
         """Add the placement's part to the remedy, or raise a clearer error."""
         try:
-            if self._placement.is_pinned:
-                check_host_size(await as_placed(self._message), error)
+            if self._context.is_pinned:
+                check_host_size(self._context.as_placed(self._message), error)
             await check_node_id(self._client, self._message, self._options, error)
         except Rejected as clearer:
             self._extend_remedy(clearer)
@@ -87,11 +77,7 @@ class PlacedRequest:
         self._extend_remedy(error)
 
     def _extend_remedy(self, error: Rejected) -> None:
-        if error.code in _PLACEMENT_CODES and (note := self._describe_default()):
+        if error.code in _PLACEMENT_CODES and (note := self._context.describe_pin()):
             set_remedy(error, "; ".join(filter(None, (error.remedy, note))))
         if self._connection.lacks_cluster:
             add_advice(error)
-
-    def _describe_default(self) -> str:
-        is_default = self._placement.is_pinned and not self._message.local.required
-        return _LOCAL_NOTE if is_default else ""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.gpu_cards import MEMORY_ATTRIBUTE
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.client.handles.pinning import as_placed, is_pinned_to_host
+from raftalloc.client.handles.pinning import is_pinned_to_host
 from raftalloc.client.model.results import Refusal
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.core.model.resources.sum_kinds import amount_against, sum_kind_of
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftalloc.client.client import Client
+    from raftalloc.client.handles.request_context import RequestContext
     from raftalloc.client.handles.tracking import AllocationTracker
 
 JOBS_VARIABLE: Final = "RAFTALLOC_ENCLOSING_ALLOCATIONS"
@@ -88,13 +89,18 @@ async def find_allocations(client: Client, tokens: Mapping[int, int]) -> list[ty
     return [each for each in found if each and each.fencing_token == tokens[each.id]]
 
 
-async def warn_of_deadlock(client: Client, request: allocator_pb2.AllocateRequest) -> None:
+async def warn_of_deadlock(
+    client: Client, request: allocator_pb2.AllocateRequest, context: RequestContext
+) -> None:
     """Warn if a request still waits after a moment, for capacity that its caller holds.
 
     The wait goes on, because another task may release the allocation or add a node.
     """
     await asyncio.sleep(WARNING_DELAY_S)
-    if deadlock := await name_deadlock(client, request, Refusal("NO_CAPACITY", "")):
+    if request.HasField("local"):
+        await context.replied.wait()
+    placed = context.as_placed(request)
+    if deadlock := await name_deadlock(client, placed, Refusal("NO_CAPACITY", "")):
         _log.warning("a request of agent %s is waiting: %s", request.agent_id, deadlock)
 
 
@@ -106,7 +112,8 @@ async def name_deadlock(
 ) -> Refusal | None:
     """Reword a shortage that would remain if everyone but the caller released, or return None.
 
-    `tokens` names the caller's allocations, which are the enclosing ones by default.
+    Pass the request as the leader placed it. `tokens` names the caller's allocations, which are the
+    enclosing ones by default.
     """
     is_shortage = refusal.code in ("NO_CAPACITY", "QUOTA_EXCEEDED")
     has_alternatives = request.terms.alternatives or request.gpu_memory_mib
@@ -156,7 +163,6 @@ async def _exceeds_capacity(
     holders: Sequence[types_pb2.Allocation],
 ) -> bool:
     """Return whether the request fits the empty fleet, but not beside `holders`."""
-    request = await as_placed(request)
     held: Counter[str] = Counter()
     for each in holders:
         held[each.suppliers[kind]] += each.resources[kind]

@@ -1,45 +1,9 @@
 """Pin a request to one machine, and explain a rejection that the pin causes."""
 
-import asyncio
-import copy
-from contextvars import ContextVar
-from typing import Final
-
 from raftalloc.api.machine_identity import HOSTNAME
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model.quantities import NODE, format_quantity, kind_scope
 from raftalloc.errors import Rejected
-
-
-class Placement:
-    """Whether the leader pinned a request that has `local`. Only a reply tells."""
-
-    def __init__(self) -> None:
-        self.is_pinned = False
-        self.is_known = asyncio.Event()
-
-
-PLACEMENT: Final[ContextVar[Placement | None]] = ContextVar("raftalloc_placement", default=None)
-"""The placement of the current request, for the code that explains its wait or rejection."""
-
-
-def record_placement(response: allocator_pb2.AllocateResponse) -> None:
-    if placement := PLACEMENT.get():
-        placement.is_pinned = response.pinned_to_host
-        placement.is_known.set()
-
-
-async def as_placed(request: allocator_pb2.AllocateRequest) -> allocator_pb2.AllocateRequest:
-    """Return the current request with the constraint that the leader added, once it has replied."""
-    placement = PLACEMENT.get()
-    if placement is None or not request.HasField("local"):
-        return request
-    await placement.is_known.wait()
-    if not placement.is_pinned:
-        return request
-    placed = copy.copy(request)
-    pin(placed, HOSTNAME, request.local.hostname)
-    return placed
 
 
 def needs_node(request: allocator_pb2.AllocateRequest) -> bool:

@@ -16,8 +16,8 @@ AGENT = "crawler-7d9f8b6c5-x2k4q"
 
 @pytest.fixture(autouse=True)
 def _expired_timers(monkeypatch):
-    monkeypatch.setattr("raftalloc.manager.requires.self_waits.STALL_S", 0)
-    monkeypatch.setattr("raftalloc.manager.requires.self_waits.HANDOVER_S", 0)
+    monkeypatch.setattr("raftalloc.manager.self_waits.STALL_S", 0)
+    monkeypatch.setattr("raftalloc.manager.self_waits.HANDOVER_S", 0)
     monkeypatch.setattr("raftalloc.client.handles.long_waits.REPORT_DELAY_S", 0)
 
 

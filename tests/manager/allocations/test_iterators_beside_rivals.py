@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from raftalloc import Rejected, ResourceRequest, SyncResourceManager
-from raftalloc.manager.requires.self_waits import SelfWaitGuard
+from raftalloc.manager.self_waits import SelfWaitGuard
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 ROWS = [0, 1, 2]

@@ -30,8 +30,8 @@ BLOCKING_CALLS = {
 def _wait_ends_after_its_report(monkeypatch):
     report_later = long_waits.WaitReporter.report_later
 
-    async def report_and_withdraw(reporter, request, queued):
-        await report_later(reporter, request, queued)
+    async def report_and_withdraw(reporter, request, queued, context):
+        await report_later(reporter, request, queued, context)
         await withdraw(reporter._client, queued.request_id, request.agent_id)
 
     monkeypatch.setattr(long_waits, "REPORT_DELAY_S", 0)

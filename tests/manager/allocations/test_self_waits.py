@@ -35,8 +35,8 @@ def waiting(manager):
 
 @pytest.fixture
 def short_stalls(monkeypatch):
-    monkeypatch.setattr("raftalloc.manager.requires.self_waits.STALL_S", 0)
-    monkeypatch.setattr("raftalloc.manager.requires.self_waits.HANDOVER_S", 0)
+    monkeypatch.setattr("raftalloc.manager.self_waits.STALL_S", 0)
+    monkeypatch.setattr("raftalloc.manager.self_waits.HANDOVER_S", 0)
 
 
 def in_new_context(function, *args):

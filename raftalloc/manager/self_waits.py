@@ -1,5 +1,6 @@
 """Keep a request from waiting for resources that only its own caller could release.
 
+Every request of a manager passes this guard, because any of them can meet a result that a `requires` function returned.
 An unused result gives way, and acquires again. An iterator gives way to its own reader for good, so it does
 that only if the request could not start even after all working holders had released. Other work keeps its grant,
 so a request that would stop it is rejected. All of this runs on the loop of the session.
@@ -11,15 +12,13 @@ same resources, or the iterator is between two items and the request has no `wai
 import asyncio
 from contextlib import suppress
 from dataclasses import asdict, replace
-from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, ref
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
-from raftalloc.client.handles.acquire import SHORTAGES, QueueListener
+from raftalloc.client.handles.acquire import SHORTAGES
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.cleanup import CLEANUP_TIMEOUT_S
-from raftalloc.client.handles.long_waits import BLOCKS_LOOP, WAIT_NOTE
 from raftalloc.client.handles.lost_grants import name_lost_grants
 from raftalloc.client.handles.nesting import (
     enclosing_tokens,
@@ -28,6 +27,7 @@ from raftalloc.client.handles.nesting import (
     name_deadlock,
     tokens_of_blocks,
 )
+from raftalloc.client.handles.request_context import QueueListener, RequestContext
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import RaftallocError, Rejected, Unavailable
 from raftalloc.manager.requires.holds import Hold, Owner, State, lazy_holds
@@ -76,6 +76,7 @@ class SelfWaitGuard:
         self._may_wait = bool(request.wait_ms)
         self._caller = Owner.of_request()
         self._deadlock: Refusal | None = None
+        self.context = RequestContext(blocks_loop=self._caller.blocks_loop)
 
     async def acquire(self) -> Allocation:
         """Call `Session.acquire`."""
@@ -109,12 +110,11 @@ class SelfWaitGuard:
                 )
 
     async def _submit(self, submit: Callable[..., Awaitable[Allocation]]) -> Allocation:
-        BLOCKS_LOOP.set(self._caller.blocks_loop)
         # A future wakes its caller before it runs the callback that releases its hold.
         for finished in filter(self._is_rival, _grants_of_done_futures()):
             await discard(finished)
         if not (self._request.wait_ms and (self._is_decorated or lazy_holds())):
-            return await submit(self._request, deadline=self._deadline)
+            return await submit(self._request, context=self.context, deadline=self._deadline)
         watchers: list[asyncio.Task[None]] = []
 
         def on_queued(queued: allocator_pb2.Queued) -> None:
@@ -125,12 +125,12 @@ class SelfWaitGuard:
 
         # Only a blocked loop or a rival hold needs the watcher from the start.
         is_urgent = bool(self._caller.blocks_loop or self._rival_holds())
-        listener = QueueListener(on_queued, is_urgent)
-        outer_note = WAIT_NOTE.get()
-        note = WAIT_NOTE.set(lambda: self._describe_own_result() or outer_note())
+        self.context.listener = QueueListener(on_queued, is_urgent, self._describe_own_result)
         try:
             async with asyncio.timeout(None) as scope:
-                allocation = await submit(self._request, listener=listener, deadline=self._deadline)
+                allocation = await submit(
+                    self._request, context=self.context, deadline=self._deadline
+                )
         except TimeoutError:
             return Allocation(self._session, (), refusal=self._deadlock)
         else:
@@ -138,7 +138,7 @@ class SelfWaitGuard:
             return allocation
         finally:
             _WAITING.pop(self, None)
-            WAIT_NOTE.reset(note)
+            self.context.listener = None
             for watcher in watchers:
                 watcher.cancel()
 
@@ -340,7 +340,7 @@ class SelfWaitGuard:
             if is_consistent and alone & self._kinds_in(answer):
                 return True
         tokens = {each.id: each.fencing_token for each in held}
-        return await name_deadlock(self._session.client, self._request, why, tokens) is not None
+        return await self._is_stuck(why, tokens)
 
     async def _needs_in_block(self, grants: list[Allocation], why: Refusal) -> bool:
         """Return whether the request fits beside its caller's blocks, but not beside these grants too."""
@@ -348,8 +348,14 @@ class SelfWaitGuard:
         tokens = {each.id: each.fencing_token for each in held}
         blocks = tokens_of_blocks(self._request.agent_id)
         blocks = {each: blocks[each] for each in blocks.keys() - tokens}
-        is_stuck = partial(name_deadlock, self._session.client, self._request, why)
-        return bool(blocks and await is_stuck(blocks | tokens) and not await is_stuck(blocks))
+        if not blocks:
+            return False
+        return await self._is_stuck(why, blocks | tokens) and not await self._is_stuck(why, blocks)
+
+    async def _is_stuck(self, why: Refusal, tokens: dict[int, int]) -> bool:
+        """Return whether the request could not start beside these grants, even if all others ended."""
+        placed = self.context.as_placed(self._request)
+        return await name_deadlock(self._session.client, placed, why, tokens) is not None
 
     async def _kinds_held_alone(
         self, held: list[types_pb2.Allocation], request_id: int, why: Refusal
