@@ -1,5 +1,6 @@
 """Detect a trace's format and read its tasks."""
 
+from collections import Counter
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
@@ -18,8 +19,17 @@ _SERIAL_DATES_MS: Final = range(40_179_000, 51_136_000)
 """A spreadsheet's day numbers for the years 2010 to 2039, if they are read as seconds."""
 
 
-def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning) -> Iterator[Task]:
-    """Yield at most `limit` tasks in file order. Raise InvalidRequest if the file is invalid."""
+def read_trace(
+    path: str,
+    *,
+    limit: int | None = None,
+    warn: Warn = log_warning,
+    skipped: Counter[str] | None = None,
+) -> Iterator[Task]:
+    """Yield at most `limit` tasks in file order. Raise InvalidRequest if the file is invalid.
+
+    The jobs that are left out are added to `skipped`, by reason.
+    """
     with open_lines(path) as rest:
         sample = list(islice(rest, _SAMPLE_LINES))
         lines = chain(sample, rest)
@@ -41,6 +51,8 @@ def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning)
             last_ms = max(last_ms, task.submit_ms)
             yield task
     table.report(warn)
+    if skipped is not None:
+        skipped.update(table.skipped)
     if (
         first_ms in _SERIAL_DATES_MS
         and last_ms in _SERIAL_DATES_MS

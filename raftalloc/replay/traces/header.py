@@ -24,6 +24,7 @@ class Schema:
     Attributes:
         numeric: Columns that show which decimal mark the file uses. A total row sums the first.
         remedy: How to get the required columns. By default, errors list the columns.
+        separator: A separator that suggests this format if no column is recognized.
         quoted: Whether quotes delimit cells in a pipe-separated file whose header has none.
         repair: Given the header's cells and a row's, rejoins a cell that contained the separator.
     """
@@ -32,6 +33,7 @@ class Schema:
     optional: tuple[str, ...]
     numeric: tuple[str, ...]
     remedy: str = ""
+    separator: str = ""
     quoted: bool = True
     repair: Callable[[list[str], list[str]], list[str]] = lambda _, cells: cells
 
@@ -66,6 +68,11 @@ class Header:
         """The required columns that are absent."""
         return [name for name in self.schema.required if name not in self.columns]
 
+    @property
+    def resemblance(self) -> tuple[int, bool]:
+        """Orders incomplete headers by their known columns, and then by their separator."""
+        return len(self.columns), self.separator == self.schema.separator and len(self.cells) > 1
+
 
 def find_header(path: str, lines: Sequence[str], schemas: Sequence[Schema], warn: Warn) -> Header:
     """Return the first complete header, or raise InvalidRequest about the closest match."""
@@ -79,7 +86,7 @@ def find_header(path: str, lines: Sequence[str], schemas: Sequence[Schema], warn
             return header
         candidates.append(header)
     empty = Header(schemas[0], 1, ",", [], {})
-    closest = max(candidates, key=lambda each: len(each.columns), default=empty)
+    closest = max(candidates, key=lambda each: each.resemblance, default=empty)
     found = repr(closest.separator.join(closest.cells)[:200]) if closest.cells else "nothing"
     raise InvalidRequest(
         f"{path}, line {closest.line}",

@@ -2,6 +2,7 @@
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -16,6 +17,8 @@ from raftalloc.values.quantities import parse_amount
 from raftalloc.values.text import quote, show
 from raftalloc.values.times import exact_ms, is_relative_time, to_epoch_ms
 
+INVALID_ROW: Final = "INVALID_ROW"
+"""Skip reason: the row cannot be read."""
 ODD_ROWS_MAX: Final = 10
 """Invalid rows that are named, and that a file may have even if they exceed a tenth of it."""
 MILLISECONDS_MAX: Final = 1 << 50
@@ -38,7 +41,8 @@ class Table:
         mark: The decimal mark that the file's numbers show, or "" if they do not show one.
         notes: For each warning, the first line it applies to and the number of lines.
         skips_invalid: Whether an invalid row is a warning, as in a trace, or an error.
-        invalid: The errors of the first invalid rows, of which there are `invalid_count`.
+        invalid: The errors of the first invalid rows.
+        skipped: The number of jobs that were left out, by reason.
     """
 
     path: str
@@ -49,14 +53,18 @@ class Table:
     notes: dict[str, tuple[int, int]] = field(default_factory=dict)
     skips_invalid: bool = False
     invalid: list[InvalidRequest] = field(default_factory=list)
-    invalid_count: int = 0
+    skipped: Counter[str] = field(default_factory=Counter)
     valid_count: int = 0
+
+    @property
+    def invalid_count(self) -> int:
+        return self.skipped[INVALID_ROW]
 
     def reject(self, error: InvalidRequest) -> None:
         """Skip an invalid row, or raise its error."""
         if not self.skips_invalid:
             raise error
-        self.invalid_count += 1
+        self.skipped[INVALID_ROW] += 1
         if len(self.invalid) < ODD_ROWS_MAX:
             self.invalid.append(error)
         if self.invalid_count > max(self.valid_count, INVALID_ROWS_MAX):
@@ -118,6 +126,11 @@ class Row:
         """Record a warning about this row."""
         line, count = self.table.notes.get(message, (self.line, 0))
         self.table.notes[message] = line, count + 1
+
+    def skip(self, reason: str, message: str) -> None:
+        """Count this row's job as left out, and record a warning about it."""
+        self.table.skipped[reason] += 1
+        self.note(message)
 
     def text(self, column: str) -> str:
         """Return the cell as written."""

@@ -17,6 +17,8 @@ from raftalloc.values.quantities import parse_amount
 from raftalloc.values.text import quote, show
 from raftalloc.values.times import to_duration_ms
 
+NEVER_STARTED: Final = "NEVER_STARTED"
+"""Skip reason: the job is pending, or was cancelled while it was."""
 _REMEDY: Final = "export with sacct -aXP -o JobID,User,Submit,Start,Elapsed,AllocTRES"
 _IDS: Final = ("JobID", "JobIDRaw")
 _ELAPSED: Final = ("ElapsedRaw", "Elapsed")
@@ -66,7 +68,7 @@ def _rejoin_text(header: list[str], cells: list[str]) -> list[str]:
 
 
 SCHEMAS: Final = tuple(
-    Schema((name, "Submit"), _OPTIONAL, _CPUS, _REMEDY, quoted=False, repair=_rejoin_text)
+    Schema((name, "Submit"), _OPTIONAL, _CPUS, _REMEDY, "|", quoted=False, repair=_rejoin_text)
     for name in _IDS
 )
 
@@ -98,7 +100,7 @@ def parse_task(row: Row) -> Task | None:
     """Convert a row. Return None for a job that never started."""
     duration_ms = _parse_duration(row)
     if duration_ms is None:
-        row.note("skipped a job that never started")
+        row.skip(NEVER_STARTED, "skipped a job that never started")
         return None
     nodes, demand = _parse_demand(row)
     return Task(

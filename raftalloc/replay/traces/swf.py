@@ -25,6 +25,8 @@ _COLUMNS: Final = {
     "status": 10,
     "user": 11,
 }
+INCOMPLETE: Final = "INCOMPLETE"
+"""Skip reason: the log lacks the job's time or size."""
 _FIELDS: Final = 18
 _PARTIAL_STATUSES: Final = (2, 3, 4)
 """Parts of a checkpointed job, which also has a line for the whole job."""
@@ -68,7 +70,9 @@ def parse_task(row: Row) -> Task | None:
     if not processors or any(
         row.text(each).startswith("-") for each in ("run_time", "submit_time")
     ):
-        row.note("skipped a job with an unknown submit time, run time or processor count")
+        row.skip(
+            INCOMPLETE, "skipped a job with an unknown submit time, run time or processor count"
+        )
         return None
     cores = 1
     while processors > cores * COUNT_MAX:

@@ -37,7 +37,7 @@ class Workload:
 
     Attributes:
         members: Total tasks in all submissions.
-        skipped: Number of tasks that cannot be submitted, by reason.
+        skipped: Number of tasks that cannot be submitted, by reason. An unread job counts once.
     """
 
     submissions: list[Submission] = field(default_factory=list)

@@ -297,3 +297,26 @@ def test_elastic_rejects_the_options_of_other_modes(trace, other):
     result = run_replay(trace, "--nodes", "uniform:1,cpu=4,memory=8", "--elastic", *other)
     assert result.exit_code != 0
     assert "cannot be combined with --elastic" in result.output
+
+
+SACCT_ROW = "501|ana|2026-03-02T09:00:00|2026-03-02T09:00:05|600|cpu=8,mem=32G,node=1\n"
+
+
+def test_summary_counts_the_jobs_that_the_reader_skipped(tmp_path):
+    trace = tmp_path / "jobs.txt"
+    pending = "502|ana|2026-03-02T09:00:00|None|0|\n"
+    header = "JobID|User|Submit|Start|ElapsedRaw|AllocTRES\n"
+    trace.write_text(header + 2 * SACCT_ROW + 3 * pending + "503|ana\n")
+    arguments = str(trace), "--embedded", "--nodes", "uniform:1,cpu=16,memory=64"
+    report = json.loads(run_replay(*arguments, "--json").stdout)
+    assert report["submitted"] == 2
+    assert report["skipped"] == {"INVALID_ROW": 1, "NEVER_STARTED": 3}
+    assert "3 NEVER_STARTED" in run_replay(*arguments).stdout
+
+
+def test_slurm_export_without_a_header_gets_the_sacct_command(tmp_path):
+    trace = tmp_path / "jobs.txt"
+    trace.write_text(2 * SACCT_ROW)
+    result = run_replay(str(trace), "--embedded", "--nodes", "uniform:1,cpu=16,memory=64")
+    assert result.exit_code == 2
+    assert "sacct -aXP" in " ".join(result.stderr.split())

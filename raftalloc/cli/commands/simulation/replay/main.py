@@ -5,6 +5,7 @@ A normal run prints one report. `--table` compares scheduling settings on the sa
 with published GPU packing results.
 """
 
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -60,17 +61,20 @@ def replay(
     options = replace(options, embedded=options.embedded or options.elastic)
     validate_options(options)
     fleet = sampling.sample_every(read_fleet(options.nodes, warn=warn), options.nodes_every)
-    tasks = _load_tasks(trace, options, fleet)
+    skipped = Counter[str]()
+    tasks = list(read_trace(trace, limit=options.limit, warn=warn, skipped=skipped))
+    tasks = _prepare_tasks(tasks, options, fleet)
     if options.protocol is not None:
         run_protocol(connection, fleet, tasks, options)
         return
     sample = _describe_sample(trace, options, tasks, fleet)
     if options.table:
         run_table(connection, fleet, tasks, options, sample)
-    elif options.elastic:
-        run_elastic(connection, fleet, _build_workload(trace, options, tasks), options, sample)
-    else:
-        run_single(connection, fleet, _build_workload(trace, options, tasks), options, sample)
+        return
+    workload = _build_workload(trace, options, tasks)
+    workload.skipped.update(skipped)
+    run = run_elastic if options.elastic else run_single
+    run(connection, fleet, workload, options, sample)
 
 
 def _build_workload(trace: str, options: ReplayOptions, tasks: list[Task]) -> Workload:
@@ -88,9 +92,8 @@ def _build_workload(trace: str, options: ReplayOptions, tasks: list[Task]) -> Wo
     return workload
 
 
-def _load_tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
-    """Read the trace, then apply sampling and load scaling."""
-    tasks = list(read_trace(trace, limit=options.limit, warn=warn))
+def _prepare_tasks(tasks: list[Task], options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
+    """Apply time limits, sampling and load scaling."""
     for message in find_mismatches(tasks, fleet):
         warn(message)
     if options.time_limits:
