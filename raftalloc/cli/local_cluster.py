@@ -320,7 +320,28 @@ class LocalCluster:
     async def stop_replicas(self, seconds: float = STOP_SECONDS) -> list[str]:
         """Send SIGTERM to all replicas, then SIGKILL after `seconds`. Return the IDs killed."""
         self._stop_card_reporter()
-        return await self._terminate(self.running(), seconds)
+        killed = await self._terminate(self.running(), seconds)
+        await self._kill_helpers()
+        return killed
+
+    async def _kill_helpers(self) -> None:
+        """End the store and worker processes of dead replicas, which could damage restored data."""
+        helpers = [
+            helper
+            for replica_id, process in self._processes.items()
+            for helper in process.find_helpers(self.log(replica_id))
+        ]
+        for helper in helpers:
+            helper.send(signal.SIGKILL)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + STOP_SECONDS
+        while remaining := [each for each in helpers if each.alive()]:
+            if loop.time() > deadline:
+                raise GroupError(
+                    f"process {remaining[0].pid} cannot be killed, and still uses {self.directory}; "
+                    "check the disk, and then repeat the command"
+                )
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _terminate(self, running: Sequence[str], seconds: float) -> list[str]:
         await self.close()

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -81,6 +82,23 @@ class Process:
         except ProcessLookupError:
             return False
         return True
+
+    def find_helpers(self, log: Path) -> list[Process]:
+        """Return the children that have outlived this process, and still write to its `log`."""
+        try:
+            os.killpg(self.pid, 0)
+        except OSError:
+            return []
+        import psutil  # Deferred: it is slow to import.
+
+        helpers = []
+        for each in psutil.process_iter():
+            with suppress(OSError, psutil.Error):
+                is_member = os.getpgid(each.pid) == self.pid != each.pid
+                # The ID of the group may have been reused.
+                if is_member and str(log.resolve()) in (file.path for file in each.open_files()):
+                    helpers.append(Process(each.pid, _start_ticks(each.pid)))
+        return helpers
 
 
 def _start_ticks(pid: int) -> int:

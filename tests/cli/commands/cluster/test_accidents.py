@@ -8,6 +8,8 @@ import re
 import shutil
 import signal
 import socket
+from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -230,3 +232,23 @@ def test_command_says_that_it_waits_for_the_lock(tmp_path, run, capsys):
     with pytest.raises(TimeoutError):
         run(scenario())
     assert "waiting for another" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_down_ends_the_hung_store_of_a_killed_replica(site):
+    site.start(1)
+    (pid,) = pids()
+    replica = psutil.Process(pid)
+    helpers = replica.children()
+    replica.kill()
+    try:
+        asyncio.run(until(lambda: has_exited(replica)))  # Its exit would resume a suspended child.
+        for helper in helpers:
+            with suppress(psutil.NoSuchProcess):
+                helper.suspend()
+        site.succeed("down")
+        assert helpers
+        assert all(map(has_exited, helpers))
+    finally:
+        for helper in filterfalse(has_exited, helpers):
+            helper.kill()
