@@ -37,6 +37,9 @@ def parse_toml(file: str, text: str) -> dict[str, Any]:
     if next(islice(_STRING_OR_COMMENT.finditer(text), _STRINGS_MAX, None), None):
         raise too_many_values(file, VALUES_MAX)
     outline = _outline(text)
+    if (offset := outline.find("\xa0")) >= 0:
+        line = text.count("\n", 0, offset) + 1
+        raise error_at_line(file, text, line, "has a no-break space", "use a plain space")
     if _LONG_DOTTED_KEY.search(outline):  # tomllib needs quadratic time and memory for these.
         raise too_deep(file)
     if match := _LONG_NUMBER.search(outline):  # It needs over 100 bytes for each digit.

@@ -25,6 +25,7 @@ ALIASES = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" f
 LONG_COMMENT = f"# {'é' * (1 << 20)}\n"
 INVALID = {
     "space.toml": ("a = 1\nb =\u00a02\n", r":2: .*U\+00A0 NO-BREAK SPACE"),
+    "indent.toml": ('a = "#\u00a0"\nb = ["#",\u00a0"c"]\n', ":2: has a no-break space"),
     "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
     "key.yaml": ("a:\n  risk\u200b: 1\n", ":2: .*ZERO WIDTH SPACE"),
     "space.yaml": ("a:\n  b:\u00a01\n  c: 2\n", ":2: .*NO-BREAK SPACE"),

@@ -20,6 +20,7 @@ from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.client.stubs.quotas import fetch_defaults
 from raftalloc.config import Config, load_config
 from raftalloc.config.document import FILE_BYTES_MAX, count_values
+from raftalloc.config.source import Source
 from raftalloc.config.syntax import VALUES_MAX
 from raftalloc.errors import InvalidRequest
 
@@ -62,6 +63,9 @@ def diff(
 ) -> None:
     """Show the changes that `apply` would make."""
     file = _check_arguments(path, file, everything=everything, prune=prune)
+    if exit_code and not Source.read(file, {}).document.values:
+        problem = f"{file} is empty, so it would match any cluster"
+        raise InvalidRequest("exit-code", problem, "restore the file, or repeat its export")
     if everything:
         differs = _diff_setup(connection, file, prune=prune)
     else:

@@ -41,6 +41,18 @@ def test_skipped_section_is_refused(cli):
     assert "add --all" in error
 
 
+@pytest.mark.parametrize("scope", ["", "--all --prune"])
+@pytest.mark.parametrize("text", ["", "# The export failed.\n", "{}"])
+def test_empty_file_is_refused(cli, scope, text):
+    write_file(text)
+    assert "is empty" in cli(f"diff {scope} --exit-code -f fleet.yaml", Exit.USAGE).stderr
+
+
+def test_export_of_a_new_cluster_matches_it(cli):
+    write_file(cli("export config").stdout)
+    cli("diff --all --prune --exit-code -f fleet.yaml")
+
+
 def test_deleted_quota_that_is_gone_is_no_difference(cli):
     cli("quota set old")
     write_file("deleted: [old]\nquotas: {new: {limits: {cpu: 4}}}")
