@@ -19,7 +19,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
 from raftalloc.core.fairshare.hierarchy import DEFAULT_ROW, top_rows
-from raftalloc.core.fairshare.nominal_fit import FULL, Requests, nominal_amounts
+from raftalloc.core.fairshare.nominal_fit import FULL, NEW_SLOT, Requests, nominal_amounts
 from raftalloc.core.fairshare.rules5 import DominantKinds
 from raftalloc.core.fairshare.short_kinds import ShortKinds
 from raftalloc.core.model.events import Queued
@@ -92,7 +92,7 @@ def _describe(state: State, new: Queued | None, has_nominal: Mask) -> Requests:
         needs = np.vstack([needs, [amounts.get(kind, 0) for kind in kinds]])
         rows = np.append(rows, state.quotas.charged_row(new.agent_type))
         is_draw = np.append(is_draw, new.reservation_id > 0)
-        slots = np.append(slots, -1)
+        slots = np.append(slots, NEW_SLOT)
     totals = np.array([min(state.fleet.totals[kind], NO_LIMIT) for kind in kinds])
     return Requests(slots, new, rows, needs, is_draw, totals, has_nominal)
 
@@ -122,15 +122,15 @@ def _rank(state: State, requests: Requests, *, needs_room: bool) -> Column:
     smallest = _smallest_needs(state, requests, levels)
     ranks = np.full(len(requests.rows), BORROWS, np.int64)
     for indexes, rows in levels:
-        nominal, load, deciding, used = judge.fit(indexes, rows)
+        nominal, load, required_kind, usage_rank = judge.fit(indexes, rows)
         needs = requests.needs[indexes]
         has_room = load + smallest[rows] * needs_room <= nominal
         is_covered = (needs > 0) & (nominal > 0)
         fits = (~is_covered | (has_room & (needs <= nominal))).all(axis=1)
-        fits &= is_covered[np.arange(len(rows)), deciding]
+        fits &= is_covered[np.arange(len(rows)), required_kind]
         fits_below = ranks[indexes] < BORROWS
         # Each level above the quota that a request fits moves it ahead of all that fit only there.
-        moved = np.where(fits_below, ranks[indexes], used) - 2 * FULL
+        moved = np.where(fits_below, ranks[indexes], usage_rank) - 2 * FULL
         ranks[indexes] = np.where(fits | fits_below, moved, BORROWS)
     return ranks
 

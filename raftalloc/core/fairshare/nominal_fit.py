@@ -1,4 +1,4 @@
-"""The columns in which requests are compared with nominal quotas."""
+"""The arrays with which `nominal` tests whether pending requests fit in nominal (guaranteed) quotas."""
 
 from typing import NamedTuple
 
@@ -11,26 +11,21 @@ from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.state.root import State
 
 FULL = 1 << 20
-"""The scale of fractions of a nominal quota or of the fleet."""
+"""Stands for 100%. Fractions are integers, so that all replicas compute the same values."""
+NEW_SLOT = -1
+"""The bucket slot of a request that is not queued yet. As an index, it selects the last rank."""
 
 
 class Requests(NamedTuple):
-    """The heads of the buckets in `slots`, where -1 stands for the request `new`.
+    """The requests to rank: the first of each queue bucket, and perhaps a new one."""
 
-    Attributes:
-        rows: Their quotas.
-        needs: The least that they start with, of shape (requests, kinds).
-        totals: The fleet's capacity by kind.
-        has_nominal: Whether any quota has a nominal, by kind.
-    """
-
-    slots: Column
-    new: Queued | None
-    rows: Column
-    needs: Column
-    is_draw: Mask
-    totals: Column
-    has_nominal: Mask
+    slots: Column  # Each request's bucket slot, or `NEW_SLOT`.
+    new: Queued | None  # The request in `NEW_SLOT`.
+    rows: Column  # The row of the quota that each request is charged to.
+    needs: Column  # The smallest amounts with which each request can start: (requests, kinds).
+    is_draw: Mask  # Whether each request draws from a reservation that it names.
+    totals: Column  # The fleet's capacity of each kind.
+    has_nominal: Mask  # For each kind, whether any quota guarantees some of it.
 
     def by_gpu_models(self, state: State) -> dict[tuple[str, ...], list[int]]:
         """Group the indexes of the requests that accept only some GPU models."""
@@ -38,29 +33,28 @@ class Requests(NamedTuple):
         groups: dict[tuple[str, ...], list[int]] = {}
         for index in work.counted(np.flatnonzero(self.needs[:, GPU_COLUMN]).tolist(), 1):
             slot = self.slots.item(index)
-            queued = self.new if slot < 0 else queue.requests[queue.buckets.head.item(slot)].queued
+            is_new = slot == NEW_SLOT
+            queued = self.new if is_new else queue.requests[queue.buckets.head.item(slot)].queued
             if queued and queued.gpu_models:
                 groups.setdefault(queued.gpu_models, []).append(index)
         return groups
 
 
 class Fit(NamedTuple):
-    """One quota's nominal and load, as they apply to each request.
+    """Pairs each request with one quota: its own, or an ancestor of that.
 
-    Attributes:
-        nominal: Its nominal, of shape (requests, kinds). Likewise its `load`.
-        deciding: The kind of which it must have a nominal.
-        used: Orders the requests that fit, lowest first. It is below `2 * FULL`.
+    A request fits only if the quota guarantees some of its `required_kind`. For example, a
+    guarantee of cores gives no precedence to a request that waits for a GPU.
     """
 
-    nominal: Column
-    load: Column
-    deciding: Column
-    used: Column
+    nominal: Column  # The amounts that the quota guarantees: (requests, kinds).
+    load: Column  # The usage that counts against those amounts: (requests, kinds).
+    required_kind: Column  # A kind column for each request.
+    usage_rank: Column  # Rises with `load / nominal`, and is below `2 * FULL`. Lowest goes first.
 
 
 def nominal_amounts(state: State, rows: Column) -> Column:
-    """Return the (rows, kinds) nominal quotas. Those of GPU models stand in for a missing one of `gpu`."""
+    """Return the (rows, kinds) nominal quotas. A quota without one for `gpu` gets the sum of its GPU models."""
     amounts: Column = state.quotas.lending.quota[rows, : len(state.kinds)]
     if models := list(state.kinds.models):
         gpus = amounts[:, GPU_COLUMN]
@@ -73,5 +67,5 @@ def fractions(amounts: Column, wholes: Column) -> Column:
     """Return `amounts / wholes` on the scale `FULL`, capped at 1, and 0 where a whole is 0."""
     divisor = wholes // (1 << 40) + 1  # Keeps the product within 64 bits.
     scaled = np.minimum(amounts, wholes) // divisor * FULL
-    fractions: Column = scaled // np.maximum(wholes // divisor, 1)
-    return fractions
+    result: Column = scaled // np.maximum(wholes // divisor, 1)
+    return result
