@@ -31,6 +31,7 @@ from raftalloc.api.v1 import pools_pb2 as pools
 from raftalloc.api.v1 import quotas_pb2 as quotas
 from raftalloc.api.v1 import reservations_pb2 as reservations
 from raftalloc.cli.commands.demo import rate_limit
+from raftalloc.client.batching.bypass import HeldReplyWriter
 from raftalloc.client.client import Client
 from raftalloc.client.model.access import generate_token
 from raftalloc.client.model.requests import Priority
@@ -202,7 +203,8 @@ class Scenarios:
 
     async def take_turns(self) -> None:
         """Pass one slot from request to request. The leader holds each reply until its grant."""
-        allocate = partial(self._tenant.allocator.allocate, _reply_wait_ms=REPLY_WAIT_MS_MAX)
+        writer = HeldReplyWriter(self._tenant.allocator._bypass, REPLY_WAIT_MS_MAX)
+        allocate = partial(self._tenant.allocator.allocate, _writer=writer)
         wait = {"wait_ms": 3000, "lease_ttl_ms": 20_000, "renews_wait": True}
         for _ in range(3):
             await self._call(allocate, _request("slot", NODE["cpu"], duration_ms=300, **wait))

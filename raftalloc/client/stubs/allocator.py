@@ -1,12 +1,19 @@
-"""Client stub for the Allocator service."""
+"""Client stub for the Allocator service.
+
+Each write goes through a *writer*: a `Caller` sends it alone, and a `WriteBatcher` merges it with others.
+
+Only the library's allocation handles pass the private arguments. A `Receipt` records a write as it was sent,
+so that its outcome can be learned after a timeout. The handles use the public methods so that a program's
+patch of such a method applies to them too.
+"""
 
 import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, cast
 
-from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.batching.bypass import Bypass, HeldReplyWriter
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.reads import ReadBatcher
 from raftalloc.client.rpc.idempotency import empty_idempotencies
@@ -21,9 +28,6 @@ from raftalloc.errors import RaftallocError
 if TYPE_CHECKING:
     from raftalloc.client.batching.writes import WriteBatcher
 
-LONE_RELEASES_MAX: Final = 4
-"""While requests bypass the batches, so few releases cost less alone than as columns."""
-
 
 class AllocatorService(generated.AllocatorService):
     """Allocates, renews and releases resources. See `Client` for common arguments and errors."""
@@ -35,20 +39,23 @@ class AllocatorService(generated.AllocatorService):
         background: WriteBatcher | None = None,
         unhurried: WriteBatcher | None = None,
     ) -> None:
-        """Route allocate, renew and release calls through the write batchers, if given.
+        """Take the write batchers. Without them, every write is sent alone.
 
-        Background renewals have their own, so that they take no slot from a grant. Those of long leases are
-        `unhurried`: they wait for a silent replica, so the renewal of a short lease must not queue behind them.
+        Args:
+            caller: Sends single calls.
+            shared: Batches the program's allocations, renewals and releases.
+            background: Batches automatic renewals, so that they do not delay a grant.
+            unhurried: Batches automatic renewals of long leases. These wait for a silent replica,
+                so the renewal of a short lease must not queue behind them.
         """
         super().__init__(caller)
-        self._batcher = shared
         self._writer = shared or caller
         self._background_writer = background or caller
         self._unhurried_writer = unhurried or self._background_writer
-        self._lone_requests = 0
+        self._bypass = Bypass(caller, shared)
         self._open_releases = 0
         self._own_releases = OwnReleases()
-        # These calls change what an open `Notices.Follow` covers.
+        # These hooks report that an allocation has joined or left an open `Notices.Follow` stream.
         self.on_followed: Callable[[int, int], None] = lambda _follow_id, _allocation_id: None
         self.on_release: Callable[[int], None] = lambda _: None
         self._read_batchers = {
@@ -61,7 +68,7 @@ class AllocatorService(generated.AllocatorService):
         *,
         timeout: float | None = None,
         _receipt: Receipt | None = None,
-        _reply_wait_ms: int = 0,
+        _writer: HeldReplyWriter | None = None,
     ) -> allocator_pb2.AllocateResponse:
         """Submit one allocation request.
 
@@ -75,43 +82,16 @@ class AllocatorService(generated.AllocatorService):
         """
         if _receipt is not None:
             _receipt.request = request
-        if _reply_wait_ms and self._may_bypass_batches():
-            response = await self._allocate_alone(request, timeout, _receipt, _reply_wait_ms)
-        else:
-            response = await self._writer.write(
-                self._method("Allocate"),
-                request,
-                allocator_pb2.AllocateResponse,
-                timeout=timeout,
-                receipts=[_receipt],
-            )
+        response = await (_writer or self._writer).write(
+            self._method("Allocate"),
+            request,
+            allocator_pb2.AllocateResponse,
+            timeout=timeout,
+            receipts=[_receipt],
+        )
         if response.follow_id:
             self.on_followed(response.follow_id, response.granted.allocations[0].id)
         return response
-
-    def _may_bypass_batches(self) -> bool:
-        return self._batcher is None or not self._batcher.can_be_overtaken
-
-    async def _allocate_alone(
-        self,
-        request: allocator_pb2.AllocateRequest,
-        timeout: float | None,
-        receipt: Receipt | None,
-        reply_wait_ms: int,
-    ) -> allocator_pb2.AllocateResponse:
-        """Send a request whose reply may be held. In a batch, it would hold the other replies."""
-        self._lone_requests += 1
-        try:
-            return await self._caller.write(
-                self._method("Allocate"),
-                request,
-                allocator_pb2.AllocateResponse,
-                timeout=timeout,
-                receipts=[receipt],
-                metadata=[(REPLY_WAIT, str(reply_wait_ms))],
-            )
-        finally:
-            self._lone_requests -= 1
 
     async def allocate_batch(
         self,
@@ -245,8 +225,9 @@ class AllocatorService(generated.AllocatorService):
             Rejected: The allocation is unknown or has ended, or the owner or token does not match.
         """
         allocation_id = request.allocation_id
-        is_alone = self._lone_requests and self._open_releases < LONE_RELEASES_MAX
-        writer = self._caller if is_alone and self._may_bypass_batches() else self._writer
+        writer = self._writer
+        if self._bypass.open_requests and self._bypass.suits_release(self._open_releases):
+            writer = self._caller
         self._own_releases.record(allocation_id)
         self._open_releases += 1
         try:

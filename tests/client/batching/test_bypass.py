@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.api.multiplex import REPLY_WAIT
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest, ReleaseRequest
+from raftalloc.client.batching.bypass import HeldReplyWriter
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.retry import Caller
 from tools.support.waiting import until
@@ -47,7 +48,8 @@ def test_request_bypasses_only_a_sent_call_of_another_kind(
             first = asyncio.create_task(EARLIER_CALLS[earlier](client.allocator))
             if is_sent:
                 await until(lambda: holds)
-            second = asyncio.create_task(client.allocator.allocate(REQUEST, _reply_wait_ms=500))
+            writer = HeldReplyWriter(client.allocator._bypass, wait_ms=500)
+            second = asyncio.create_task(client.allocator.allocate(REQUEST, _writer=writer))
             await asyncio.sleep(0)  # A bypass writes without yielding.
             first.cancel()
             second.cancel()

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.batching.bypass import HeldReplyWriter
 from raftalloc.client.handles.waiting.held_replies import HeldReplies, may_hold_reply
 from raftalloc.client.rpc.idempotency import KEY_EXPIRED
 from raftalloc.client.rpc.loop_thread import closed_error
@@ -63,10 +64,10 @@ class Submitter:
     async def _join_with_held_reply(
         self, request: allocator_pb2.AllocateRequest, receipt: Receipt, deadline: WaitDeadline
     ) -> None:
-        attempt = partial(self._attempt, request, receipt)
-        with self._held_replies.joining() as reply_wait_ms:
-            receipt.asked_for_hold = bool(reply_wait_ms)
-            await deadline.retry(partial(attempt, reply_wait_ms=reply_wait_ms))
+        with self._held_replies.joining() as wait_ms:
+            receipt.asked_for_hold = bool(wait_ms)
+            writer = HeldReplyWriter(self._client.allocator._bypass, wait_ms) if wait_ms else None
+            await deadline.retry(partial(self._attempt, request, receipt, writer=writer))
         self._held_replies.record(receipt.response)
 
     async def submit_batch(
@@ -109,7 +110,7 @@ class Submitter:
         receipt: Receipt,
         timeout: float | None,
         *,
-        reply_wait_ms: int = 0,
+        writer: HeldReplyWriter | None = None,
     ) -> None:
         if receipt.sender is not None:  # A batch can outlast the timeout of one of its calls.
             ended, _ = await asyncio.wait([receipt.sender.task], timeout=timeout)
@@ -127,7 +128,7 @@ class Submitter:
             receipt.response = None  # If it was applied, its lease ends it.
         if receipt.response is None:
             receipt.response = await self._client.allocator.allocate(
-                request, timeout=timeout, _receipt=receipt, _reply_wait_ms=reply_wait_ms
+                request, timeout=timeout, _receipt=receipt, _writer=writer
             )
 
 
