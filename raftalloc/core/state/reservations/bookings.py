@@ -33,7 +33,7 @@ class Booking(NamedTuple):
     Attributes:
         quota: The row of the quota that it is charged to.
         row: Its supplier's fleet row, or -1 if no supplier can serve it.
-        slot: Which resource: a kind column, or `~number` for a GPU, so that GPU 0 is -1.
+        slot: Which resource: a kind column, or a single GPU. See `slots`.
         start_ms: 0 once the reservation is open.
     """
 
