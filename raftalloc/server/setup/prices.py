@@ -1,6 +1,6 @@
-"""Prices, discounts, their currency and time zone.
+"""The `prices` section of a set-up file: prices, discounts, their currency and time zone.
 
-The file is sent as one patch, which the leader dates and merges. A plan previews that merge.
+The section is sent as one patch, which the leader dates and merges into its price list. A plan previews that.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,11 +29,11 @@ from raftalloc.values.times import format_exact_time
 
 
 class Item(NamedTuple):
-    """One line of the section: its keys in a file, its date, and the list that it is a part of."""
+    """One line of the section: a price, a discount, the currency or the time zone."""
 
-    path: tuple[str, ...]
-    effective_ms: int
-    prices: PricesSet
+    path: tuple[str, ...]  # Its nested keys in the file, such as ("rates", "gpu").
+    effective_ms: int  # 0 if it has no date.
+    price_list: PricesSet  # The whole list, because a command can only set all prices at once.
 
 
 class PriceHandler(Handler[Item]):
@@ -44,7 +44,7 @@ class PriceHandler(Handler[Item]):
 
     def __init__(self) -> None:
         self._stored = NO_PRICES
-        self._now_ms = 1  # A new cluster has no past.
+        self._now_ms = 1  # `read` sets the cluster's time. Until then, every date is in the future.
         self._has_usage = False
 
     def parse(self, config: Config) -> Entries[Item]:
@@ -74,7 +74,7 @@ class PriceHandler(Handler[Item]):
         context.notes += result.notes
         zones = (zone_at(each, self._now_ms) for each in (self._stored, result.prices))
         context.notes += _describe_zone_change(*zones)
-        return self._describe(result.prices)
+        return self._preview(result.prices)
 
     def _build_patch(self, context: Context) -> analytics_pb2.PricePatch:
         given = parse_price_table(context.config.setup[self.section].settings)
@@ -96,7 +96,7 @@ class PriceHandler(Handler[Item]):
         return {self.section: document}
 
     def commands(self, requests: list[Item]) -> Iterable[Command]:
-        return [to_set_prices(requests[0].prices)]
+        return [to_set_prices(requests[0].price_list)]
 
     def steps(
         self, changed: Entries[Item], deleted: Entries[Item], context: Context
@@ -111,59 +111,56 @@ class PriceHandler(Handler[Item]):
         yield Step([*changed, *deleted], edit, simulated=WhatIfStep(edit_prices=request))
 
     def _list_items(self, prices: PricesSet) -> Entries[Item]:
-        """Return the lines of a list. An import is one line, without a date."""
+        """Return a price list's items by name. An imported list is one item, undated once in force."""
         settings = {"currency": prices.currency, "timezone": zone_at(prices, self._now_ms)}
         items = {
             name: Entry({"value": value}, Item((name,), 0, prices))
             for name, value in settings.items()
             if value
         }
-        summary = replace(
-            prices, token_prices=tuple(summarize_imports(prices.token_prices, self._now_ms))
-        )
-        for price in all_entries(summary):
+        token_prices = tuple(summarize_imports(prices.token_prices, self._now_ms))
+        for price in all_entries(replace(prices, token_prices=token_prices)):
             if price_history.is_imported(price) and price.effective_ms <= self._now_ms:
                 price = replace(price, effective_ms=0)
             item = Item(_path(price), price.effective_ms, prices)
             items[_name(price)] = Entry({"value": _value(price)}, item)
         return items
 
-    def _describe(self, merged: PricesSet) -> Entries[Item]:
-        """Return the merged list's lines. A change from now has the name that it has in the file."""
+    def _preview(self, merged: PricesSet) -> Entries[Item]:
+        """Return the merged items. Each change that the merge dated keeps its undated name from the file."""
         items = self._list_items(merged)
         current = in_force(all_entries(self._stored), self._now_ms)
         for price in all_entries(merged):
-            is_new = price.is_date_implied and price.effective_ms >= self._now_ms
-            if not is_new or price_history.is_imported(price):
+            is_dated_by_merge = price.is_date_implied and price.effective_ms >= self._now_ms
+            if not is_dated_by_merge or price_history.is_imported(price):
                 continue
-            item = items.pop(_name(price))
+            change = _with_start(items.pop(_name(price)), "now")
             old = current.get(key_of(price))
-            replaced = items.get(_name(old)) if old else None
-            if old and price.is_ended:
+            if old and price.is_ended:  # The plan shows this as a deletion of the old price.
                 items.pop(_name(old), None)
                 continue
-            if old and replaced:
+            if old and (old_item := items.get(_name(old))):
                 start = format_exact_time(old.effective_ms) if old.effective_ms else "the start"
-                replaced = replace(replaced, settings=replaced.settings | {"from": start})
-            settings = item.settings | {"from": "now"}
-            items[_name(replace(price, effective_ms=0))] = Entry(
-                settings, item.request, replaces=replaced
-            )
+                change = replace(change, replaces=_with_start(old_item, start))
+            items[_name(replace(price, effective_ms=0))] = change
         return items
+
+
+def _with_start(item: Entry[Item], start: str) -> Entry[Item]:
+    return replace(item, settings=item.settings | {"from": start})
 
 
 def _describe_zone_change(before: str, after: str) -> Iterator[str]:
     if (before or "UTC") != (after or "UTC"):
-        remedy = (
-            "" if after else f"; to keep the zone, add `timezone: {before}` to the file's prices"
-        )
+        remedy = f"; to keep the zone, add `timezone: {before}` to the file's prices"
         yield (
             f"calendar budgets and billing months move from {before or 'UTC'} to {after or 'UTC'}; "
-            f"each budget's current period keeps its spending{remedy}"
+            f"each budget's current period keeps its spending{'' if after else remedy}"
         )
 
 
 def _name(price: price_history.Entry) -> str:
+    """Return the dotted name by which a plan matches the file's item with the cluster's."""
     if isinstance(price, Price):
         *tables, key = _path(price)
         return ".".join([*tables, key.casefold()])
@@ -194,4 +191,6 @@ def _path(price: price_history.Entry) -> tuple[str, ...]:
 def _to_number(amount: Decimal) -> int | float | str:
     """Return a number, or text if a float would lose digits or need an exponent."""
     text = f"{amount:f}"
-    return int(text) if text.isdecimal() else float(text) if repr(float(text)) == text else text
+    if text.isdecimal():
+        return int(text)
+    return float(text) if repr(float(text)) == text else text
