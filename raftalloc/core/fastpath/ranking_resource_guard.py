@@ -1,4 +1,7 @@
-"""Check that a run changes neither what a pending request waits for, nor any share of a ranking resource."""
+"""Check that a fast-path run changes neither which supplies are tight, nor any share of a tight supply.
+
+Either could reorder the queue. `scheduler.order.ranking_resources` defines supply, tight and profile.
+"""
 
 from collections.abc import Iterable
 from itertools import compress
@@ -28,13 +31,11 @@ _SUM_MAX: Final = FLEET_AMOUNT_MAX // KINDS_MAX
 
 
 class RankingResourceGuard(NamedTuple):
-    """Whether the ranking resources hold throughout a run, provided that it grants nothing on `guarded_nodes`."""
-
-    holds: bool
-    guarded_nodes: tuple[int, ...] = ()
+    holds: bool  # Whether the ranking resources stay the same throughout the run.
+    guarded_nodes: tuple[int, ...] = ()  # `holds` assumes that the run grants nothing on these.
 
 
-class _Change(NamedTuple):
+class _UsageChange(NamedTuple):
     """The grants or the releases of a run: the totals by kind, and the quotas that they are under."""
 
     totals: Column
@@ -46,7 +47,7 @@ class _Change(NamedTuple):
         return any(map(self.totals.item, supply.kinds))
 
     def bound(self, supply: Supply) -> Column | int:
-        """Return the most by which this changes the members that fit in a supply, by need."""
+        """Return, for each need, an upper bound on the change in how many members fit in a supply."""
         if not self.affects(supply):
             return 0
         if isinstance(supply, Cards):  # A share can spoil a whole card.
@@ -58,7 +59,7 @@ class _Change(NamedTuple):
 
 
 def check(state: State, run: Run) -> RankingResourceGuard:
-    """Bound how many times each need fits during a run, and compare the tight supplies at the bounds."""
+    """Find the least and most times that each need can fit during a run. Both must give the same tight supplies."""
     if not (_has_rivals(state, run) and (index := resource_index.current(state)).live):
         return RankingResourceGuard(holds=True)
     inputs = run.inputs
@@ -83,7 +84,7 @@ def check(state: State, run: Run) -> RankingResourceGuard:
     if run.is_gang or not is_doubtful.any():  # The kernel must not stop within a gang.
         return RankingResourceGuard(holds=not is_doubtful.any())
     nodes = dict.fromkeys(profile.nodes for profile in compress(index.live, is_doubtful))
-    # Nodes do not decide while a request fits on them as often as in its other supplies.
+    # Keep the run off enough nodes that they fit each request as often as its other supplies do.
     enough = int(most[parts[1:, is_doubtful]].min(axis=0).max())
     guarded = _guard_emptiest(state, nodes, min(enough, _GUARDED_MAX), least)
     if _may_change(least[parts], most[parts]).any():
@@ -95,19 +96,18 @@ def _has_rivals(state: State, run: Run) -> bool:
     if not resource_index.applies(state):
         return False
     names = (state.quotas.names[row] for row in dict.fromkeys(run.inputs.quotas.tolist()))
-    return resource_index.may_exist(state) or not all(
-        map(state.queue.buckets.has_agent_type, names)
-    )
+    is_queued = state.queue.buckets.has_agent_type
+    return resource_index.may_exist(state) or not all(map(is_queued, names))
 
 
 def _may_change(least: Column, most: Column) -> Mask:
-    """Select the profiles with a supply that is tight at only some counts within the bounds."""
+    """Select the profiles in which a supply may become or cease to be tight. Line 0 is for nodes."""
     may_change: Mask = np.zeros(least.shape[1], np.bool_)
     for line in range(1, len(least)):
-        is_own = np.arange(len(least))[:, None] == line
-        at_best = select_tight(np.where(is_own, most, least))[line - 1]
-        at_worst = select_tight(np.where(is_own, least, most))[line - 1]
-        may_change |= at_best != at_worst
+        is_this_supply = np.arange(len(least))[:, None] == line
+        when_amplest = select_tight(np.where(is_this_supply, most, least))[line - 1]
+        when_scarcest = select_tight(np.where(is_this_supply, least, most))[line - 1]
+        may_change |= when_amplest != when_scarcest
     return may_change
 
 
@@ -126,7 +126,7 @@ def _guard_emptiest(
     return tuple(guarded)
 
 
-def _summarize_releases(state: State, run: Run) -> _Change:
+def _summarize_releases(state: State, run: Run) -> _UsageChange:
     rows = state.allocations.find_rows(run.inputs.allocation_ids)
     rows = np.unique(rows[rows >= 0])
     columns = state.allocations.table.columns
@@ -135,9 +135,9 @@ def _summarize_releases(state: State, run: Run) -> _Change:
     return _summarize(state, columns["quota"][rows], kinds.ravel(), amounts.ravel())
 
 
-def _summarize(state: State, quotas: Column, kinds: Column, amounts: Column) -> _Change:
+def _summarize(state: State, quotas: Column, kinds: Column, amounts: Column) -> _UsageChange:
     totals = np.zeros(KINDS_MAX + 1, np.int64)
     np.add.at(totals, kinds, amounts)
     totals[ALLOCATION_COUNT] = len(quotas)
     leaves = work.counted(dict.fromkeys(quotas.tolist()), 3)
-    return _Change(totals, {row: None for leaf in leaves for row in state.quotas.chain(leaf)})
+    return _UsageChange(totals, {row: None for leaf in leaves for row in state.quotas.chain(leaf)})
