@@ -9,16 +9,11 @@ from raftalloc.base.frozen import fast_init
 
 @dataclass(frozen=True, slots=True)
 class UnreadyNode:
-    """A node or provider that a request needs, but that accepts no work.
-
-    Attributes:
-        condition: Such as `lost`, `cordoned and lost` or `not-ready in Kubernetes`.
-        is_busy: Even with the node ready, the request would have to wait for other work to end.
-    """
+    """A node or provider that a request needs, but that accepts no work."""
 
     node_id: str
-    condition: str
-    is_busy: bool = False
+    condition: str  # Such as `lost`, `cordoned and lost` or `not-ready in Kubernetes`.
+    is_busy: bool = False  # Even with the node ready, the request would wait for other work.
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,14 +50,18 @@ class AncestorLimit:
 class Rejection:
     """The reason a command was rejected.
 
-    `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
-    marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It,
-    `unready`, `reserved`, `late`, `ancestor`, `taints`, `nodes`, `subtypes`, `fits_tentatively`, `in_the_way` (the
-    work that keeps a window tentative), `reserved_nodes` (those that a draw rules out) and `capacity` (the eligible
-    total of the short kind) are added to replies and never stored.
-    So are `lacks_workflow`, for the workflow budget that all work without a workflow shares, and `price`,
-    which says at which prices a cost budget was asked.
-    `blocker` is only passed on to the `Refused` event.
+    Only `code`, `field`, `subject` and `numbers` are stored with it. `blocker` is passed on to the
+    `Refused` event. All other fields are details that are added to a reply.
+
+    Attributes:
+        subject: The ID, name or resource kind concerned.
+        numbers: Named values in a fixed order. A name such as `asked.cpu` marks an amount in canonical units.
+        lost_nodes: The lost nodes that tie up a quota.
+        capacity: The eligible total of the kind that is short.
+        in_the_way: The work that keeps a reservation's window tentative.
+        reserved_nodes: The nodes that a draw rules out.
+        lacks_workflow: Whether the budget concerned is the one that all work without a workflow shares.
+        price: The prices at which a cost budget was checked.
     """
 
     code: str
