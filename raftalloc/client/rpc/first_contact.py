@@ -85,7 +85,7 @@ class FirstContact:
         if self._is_pending:
             window_s = min(PAUSE_FACTOR * sum(self._slow_checks_s), PAUSE_S_MAX, seconds)
             # The jitter keeps long-lived clients from moving to the leader together.
-            self._router.stay(window_s * (2 + jitter()))
+            self._router.stay_on_replica(window_s * (2 + jitter()))
             await asyncio.sleep(jitter() * window_s)
             self._is_over = True
 

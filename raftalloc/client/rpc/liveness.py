@@ -224,7 +224,7 @@ class LivenessProbe:
         assert self._router is not None
         usual_s = self._response_s.get(address)
         normal_s = self._first_probe_after_s if usual_s is None else SLOW_RESPONSE_FACTOR * usual_s
-        return min(silent_since + normal_s, self._router.patient_until)
+        return min(silent_since + normal_s, self._router.renewal_deadline)
 
     def _probe_stream(self, silent: str) -> None:
         assert self._router is not None

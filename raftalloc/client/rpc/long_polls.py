@@ -36,8 +36,8 @@ class LongPolls:
         self._record_failure = record_failure
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
-        self._open: dict[str, set[asyncio.Timeout]] = {}
-        """The scopes of the open calls, by address."""
+        self._scopes: dict[str, set[asyncio.Timeout]] = {}
+        """The timeout scope of each open poll, by address. Making a scope expire interrupts its poll."""
 
     async def poll[Response: Message](
         self,
@@ -55,7 +55,7 @@ class LongPolls:
         `Unavailable` after an outage of `timeout` seconds.
         """
         failures = 0
-        failed_at = 0.0
+        outage_start = 0.0
         while True:
             sent_at = loop_time()
             try:
@@ -66,9 +66,9 @@ class LongPolls:
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 if not failures or loop_time() - sent_at > IDLE_PING_AFTER_S:
-                    failures = 0
-                    failed_at = loop_time()
-                if loop_time() - failed_at >= (self._timeout if timeout is None else timeout):
+                    failures = 0  # A poll that stayed open this long had a working connection.
+                    outage_start = loop_time()
+                if loop_time() - outage_start >= (self._timeout if timeout is None else timeout):
                     message = f"gave up after {failures + 1} attempts: {error}"
                     raise Unavailable(self._router.outages.with_remedy(message)) from error
             await long_poll_backoff(failures)
@@ -87,14 +87,14 @@ class LongPolls:
         address = self._router.pick()
         seconds = max(wait, 0) + self._attempt_timeout
         metadata = ((PING_AFTER, str(URGENT_PING_AFTER_S if urgent else IDLE_PING_AFTER_S)),)
-        polls = self._open.setdefault(address, set())
+        polls = self._scopes.setdefault(address, set())
         try:
             async with asyncio.timeout(None) as scope:
                 polls.add(scope)
                 response, trailing = await unmonitored(self._router.transport(address)).unary(
                     method, request, response_type, timeout=seconds, metadata=metadata
                 )
-        except TimeoutError:
+        except TimeoutError:  # `on_response` has interrupted this poll, to move it to the leader.
             raise NotLeader(self._router.leader) from None
         except Overloaded:
             raise
@@ -108,8 +108,8 @@ class LongPolls:
 
     def on_response(self, address: str) -> None:
         """If the leader has responded, end the polls on other replicas, so that all traffic uses one connection."""
-        if self._open and address == self._router.leader:
-            for other, polls in self._open.items():
+        if self._scopes and address == self._router.leader:
+            for other, polls in self._scopes.items():
                 while polls and other != address:
                     polls.pop().reschedule(0)
 

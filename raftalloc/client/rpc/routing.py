@@ -1,12 +1,12 @@
 """Route calls to the leader if known, otherwise to each endpoint in turn.
 
-Responses name the leader in their trailing metadata, which saves later calls a forwarding hop. A
-failed address is avoided for `AVOID_S` even if reported as leader, because followers keep reporting
-a dead leader until the next election. The exception is one that only lacked a leader, and may have
-been elected since. A leader that is not a configured endpoint is used only once a connection to it
-is open: behind a load balancer, it may be unreachable.
+An *endpoint* is a configured address. Other members take over when an endpoint fails or is removed.
 
-The other members take over from an endpoint that has failed or left the cluster, until they fail too.
+- Responses name the leader in their trailing metadata, which saves later calls a forwarding hop.
+- A failed address is avoided for `AVOID_S` even if it is named as leader, because followers keep naming
+  a dead leader until the next election. A replica that only lacked a leader is used as soon as it is named.
+- A leader that is not an endpoint is used only once a connection to it is open, because it may be
+  unreachable behind a load balancer.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ STAY_S_MAX: Final = 90.0
 """After a restart, each client moves to the leader after a random delay in this range."""
 OTHER_CLUSTER_S: Final = 5.0
 """How long an address is believed to lead to another cluster."""
-RENEWAL_PATIENCE: Final = 0.25
+RENEWAL_WAIT_FRACTION: Final = 0.25
 """The fraction of a lease period for which its renewal waits before the client looks for another leader."""
 ADDRESSES_MAX: Final = 32
 """Number of transports at which the oldest one to a former member is closed."""
@@ -81,11 +81,11 @@ class Router:
         self._next = 0
         self._stays_until = float("-inf")
         self._surges: dict[str, Surge] = {}
-        self._patience_ends: dict[object, float] = {}
+        self._renewal_deadlines: dict[object, float] = {}
         self._renewed_ttls_s: dict[object, float] = {}
         self.leader = ""
         self.before_close: list[Callable[[], Awaitable[None]]] = []
-        """Stop whatever could open another transport."""
+        """Callbacks that `close` awaits first, to stop the tasks that could open another transport."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -94,21 +94,21 @@ class Router:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses that lead to the cluster now: the endpoints, as its members have changed."""
+        """The endpoints that have not been removed, and the other members if those are reachable."""
         members = self._members
         current = [endpoint for endpoint in self._endpoints if not members.is_removed(endpoint)]
-        learned = self._learned() if members.direct_endpoints else ()
-        return (*current, *learned) or self.endpoints
+        others = self._other_members() if members.direct_endpoints else ()
+        return (*current, *others) or self.endpoints
 
     @property
     def candidates(self) -> tuple[str, ...]:
         """Like `addresses`, but also with members that may be unreachable from here."""
-        return tuple(dict.fromkeys((*self.addresses, *self._learned())))
+        return tuple(dict.fromkeys((*self.addresses, *self._other_members())))
 
     @property
-    def patient_until(self) -> float:
+    def renewal_deadline(self) -> float:
         """The earliest time at which a renewal in flight has waited for too long, or infinity."""
-        return min(self._patience_ends.values(), default=math.inf)
+        return min(self._renewal_deadlines.values(), default=math.inf)
 
     @contextmanager
     def renewing(self, ttl_s: float) -> Iterator[None]:
@@ -117,12 +117,12 @@ class Router:
         The limit applies to every call, because the renewal may share a batch with others, or wait behind one.
         """
         renewal = object()
-        self._patience_ends[renewal] = self._now() + RENEWAL_PATIENCE * ttl_s
+        self._renewal_deadlines[renewal] = self._now() + RENEWAL_WAIT_FRACTION * ttl_s
         self._renewed_ttls_s[renewal] = ttl_s
         try:
             yield
         finally:
-            del self._patience_ends[renewal]
+            del self._renewal_deadlines[renewal]
             del self._renewed_ttls_s[renewal]
 
     def pick(self) -> str:
@@ -146,12 +146,12 @@ class Router:
             return endpoint
         reachable = [
             member
-            for member in self._learned()
+            for member in self._other_members()
             if self._members.direct_endpoints or self.is_direct(member)
         ]
         return min((*reachable, endpoint), key=lambda address: self._avoid_until.get(address, 0.0))
 
-    def _learned(self) -> list[str]:
+    def _other_members(self) -> list[str]:
         """Return the members that are not configured."""
         members = self._members.addresses if self._follows_hints else ()
         return [member for member in members if member not in self._endpoints]
@@ -196,12 +196,12 @@ class Router:
         if isinstance(leader, str) and leader and may_follow:
             self.set_leader(leader)
 
-    def stay(self, seconds: float) -> None:
-        """Let the connected replica forward calls for a time, which spares the leader a handshake."""
+    def stay_on_replica(self, seconds: float) -> None:
+        """Ignore hints of another leader for a time. Forwarded calls spare the leader a handshake."""
         self._stays_until = self._now() + seconds
 
     def record_reopened_port(self, address: str) -> None:
-        """After an outage, keep to the first replica that accepts connections."""
+        """After an outage, stay on the first replica that accepts connections. See `surge`."""
         is_in_surge = any(not surge.is_over for surge in self._surges.values())
         if is_in_surge or self.outages.duration_s < RESTART_S_MIN:
             return
@@ -210,13 +210,13 @@ class Router:
         self._avoid_until.pop(address, None)
         if address in self._endpoints:
             self._next = self._endpoints.index(address)
-        self.stay(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
+        self.stay_on_replica(STAY_S_MIN + (STAY_S_MAX - STAY_S_MIN) * jitter())
 
     def _shortest_lease_s(self) -> float:
         return min(self._renewed_ttls_s.values(), default=math.inf)
 
     def surge_at(self, address: str) -> Surge | None:
-        """Return the surge at the replica that the client keeps to after a restart."""
+        """Return the reconnection surge at an address, if the client stays there after a restart."""
         return self._surges.get(address)
 
     def set_leader(self, leader: str) -> None:
@@ -243,7 +243,7 @@ class Router:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
         if self._surges.pop(address, None):
-            self.stay(0)  # The next replica may as well be the leader.
+            self.stay_on_replica(0)  # The next replica may as well be the leader.
         avoid_s = AVOID_REMOVED_S if self._members.is_removed(address) else AVOID_S
         self._avoid_until[address] = self._now() + avoid_s
         if self.leader == address:
