@@ -1,4 +1,4 @@
-"""The process that reports this machine's GPUs to a cluster from `up`. Its argument is the cluster's directory."""
+"""A process that reports this machine's GPUs to a local cluster (`raftalloc up`), given the cluster's directory."""
 
 import asyncio
 import json
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import fleet_pb2
 
 INTERVAL_S: Final = 3.0
-_CALL_S: Final = 10.0
+_CALL_TIMEOUT_S: Final = 10.0
 _OFFER_FILE: Final = "offer.json"
 
 _log = logging.getLogger("raftalloc.cli.card_reporter")
 
 
 def record_offer(cluster: LocalCluster, node_id: str) -> None:
-    """Record a registration for the reporter, which a later `up` may start in another environment."""
+    """Save the node ID and visible GPUs, because a later `up` may start the reporter in another environment."""
     offer = {"node_id": node_id, "visible": os.environ.get("CUDA_VISIBLE_DEVICES")}
     (cluster.directory / _OFFER_FILE).write_text(json.dumps(offer))
 
@@ -40,7 +40,7 @@ def _read_offer(directory: Path) -> CardOffer | None:
 
 
 class _BusyOnlyMonitor(CardMonitor):
-    """Reports no idle times, as they would replace those of the running process."""
+    """Omits idle times, which would overwrite the longer ones that the running reporter has measured."""
 
     @override
     def describe(self, node: fleet_pb2.Node) -> fleet_pb2.NodeUse:
@@ -59,9 +59,9 @@ async def start_reporting(cluster: LocalCluster, *, restart: bool) -> None:
     await monitor.measure()
     reporter = BusyCardReporter(monitor)
     with suppress(RaftallocError):  # The process tries again, and logs the error.
-        async with cluster.client(timeout=_CALL_S) as client:
+        async with cluster.client(timeout=_CALL_TIMEOUT_S) as client:
             await reporter.report(client)
-    # The cards may be registered later. At boot, it is the driver that may come later.
+    # Either suffices: GPUs may be registered later, and at boot their driver may load later.
     is_registered = bool(reporter.node_id)
     if not keeps_process and (is_registered or monitor.gpus):
         cluster.start_card_reporter()
@@ -72,8 +72,8 @@ async def _report_until_stopped(directory: Path) -> None:
     reporter = BusyCardReporter(monitor)
     offer = _read_offer(directory)
     next_offer_at = loop_time() + DISCOVERY_INTERVAL_S
-    has_failed = False
-    # An earlier report would clear the busy marks.
+    is_in_outage = False
+    # Measure first. A report without a measurement would mark busy GPUs as free.
     await asyncio.gather(monitor.measure(), asyncio.sleep(INTERVAL_S))
     monitoring = asyncio.create_task(monitor.run())
     while cluster := _find_own_cluster(directory):
@@ -82,16 +82,16 @@ async def _report_until_stopped(directory: Path) -> None:
             offer, reporter = latest, BusyCardReporter(monitor)
         try:
             # A new client each time follows renewed certificates.
-            async with cluster.client(timeout=_CALL_S) as client:
+            async with cluster.client(timeout=_CALL_TIMEOUT_S) as client:
                 await reporter.report(client)
                 if offer and loop_time() >= next_offer_at:
                     next_offer_at = loop_time() + DISCOVERY_INTERVAL_S
                     await offer.update(client, monitor.gpus)
-            has_failed = False
+            is_in_outage = False
         except RaftallocError as error:
-            if not has_failed:  # Log once per outage.
+            if not is_in_outage:  # Log once per outage.
                 _log.warning("cannot report the GPUs: %s", error)
-            has_failed = True
+            is_in_outage = True
         await asyncio.sleep(INTERVAL_S)
     monitoring.cancel()
 
@@ -101,7 +101,7 @@ def _is_same_offer(offer: CardOffer, other: CardOffer | None) -> bool:
 
 
 def _find_own_cluster(directory: Path) -> LocalCluster | None:
-    """Return None once the cluster has stopped or has another reporter. The next `up` starts one."""
+    """Return the cluster, or None if it has stopped or this process is no longer its reporter."""
     cluster = LocalCluster.find(directory, needs_config=False)
     if cluster is None or cluster.card_reporter is None or not cluster.running():
         return None

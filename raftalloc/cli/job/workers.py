@@ -28,28 +28,28 @@ class SparedWorkers:
     """The workers that have not yet been sent SIGTERM.
 
     Attributes:
-        programs: The process ID of each worker's program, by the worker's.
+        programs: Maps each worker's process ID to that of the program that needs it.
     """
 
     def __init__(self) -> None:
         self.programs: dict[int, int] = {}
-        self._job: set[int] = set()
-        self._undecided: set[int] = set()
-        self._just_started: set[int] = set()
+        self._job_pids: set[int] = set()
+        self._starting: set[int] = set()  # Spared until they can be recognized.
+        self._just_started: set[int] = set()  # The next `pop_due` classifies these.
 
     def select(self, pids: Collection[int]) -> None:
         """Find the workers among a job's processes. Call it before any of them is signalled."""
         self.programs.clear()
-        self._decide(pids)
+        self._classify(pids)
 
     def pop_due(self) -> set[int]:
         """Remove and return the processes that are no longer spared. Call it at regular intervals."""
-        return self._pop_abandoned() | self._pop_started()
+        return self._pop_orphans() | self._pop_non_workers()
 
-    def _decide(self, pids: Collection[int]) -> set[int]:
+    def _classify(self, pids: Collection[int]) -> set[int]:
         """Spare the workers among some processes, and return the others."""
-        self._job.update(pids)
-        self._undecided.update(filter(_is_starting, pids))
+        self._job_pids.update(pids)
+        self._starting.update(filter(_is_starting, pids))
         for pid in pids:
             if program := self._find_program(pid):
                 self.programs[pid] = program
@@ -60,23 +60,23 @@ class SparedWorkers:
     def _find_program(self, pid: int) -> int:
         """Return the outermost process of the job for which this one is spared, or 0."""
         # The children of a fork server work for its parent.
-        in_job = (each for each in host.ancestors(pid) if each in self._job)
+        in_job = (each for each in host.ancestors(pid) if each in self._job_pids)
         ancestors = [each for each in in_job if not _is_fork_server(each)]
         for parent, child in pairwise([*reversed(ancestors), pid]):
-            may_load_data = child in self._undecided or _is_data_loader(child)
+            may_load_data = child in self._starting or _is_data_loader(child)
             if may_load_data or _is_celery(parent) or _is_fork_server(child):
                 return parent
         return 0
 
-    def _pop_started(self) -> set[int]:
-        """Remove and return the workers that have turned out to be ordinary, with their subprocesses."""
+    def _pop_non_workers(self) -> set[int]:
+        """Remove and return the processes that have started and are not workers, with their subprocesses."""
         # PyTorch names a worker just after it has started, so the decision waits for one more call.
         started = self._just_started.intersection(self.programs)
-        self._undecided -= self._just_started
-        self._just_started = {pid for pid in self._undecided if not _is_starting(pid)}
-        return self._decide(started.union(*map(host.descendants, started)))
+        self._starting -= self._just_started
+        self._just_started = {pid for pid in self._starting if not _is_starting(pid)}
+        return self._classify(started.union(*map(host.descendants, started)))
 
-    def _pop_abandoned(self) -> set[int]:
+    def _pop_orphans(self) -> set[int]:
         """Remove and return the workers whose program has exited, with their new subprocesses."""
         exited = {program for program in set(self.programs.values()) if not host.ancestors(program)}
         due = {pid for pid, program in self.programs.items() if program in exited}
