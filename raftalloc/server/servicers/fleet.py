@@ -105,7 +105,8 @@ class FleetServicer:
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
         self._api_rate_limit = api_rate_limit
         self._machine_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._tracked: set[str] | None = set() if writer.is_embedded else None
+        # Only an embedded replica keeps these: any node not reported to it is from a past run.
+        self._reported_nodes: set[str] | None = set() if writer.is_embedded else None
         writer.add_handlers(self, "Fleet")
 
     async def RegisterNode(
@@ -127,7 +128,7 @@ class FleetServicer:
     async def _register_report(
         self, command: commands.MergeNode, request: fleet_pb2.RegisterNodeRequest, call: Call
     ) -> fleet_pb2.RegisterNodeResponse:
-        """Apply a report to the node that offers its machine."""
+        """Apply a machine's report about itself, to the existing node for that machine if there is one."""
         await self._writer.catch_up()
         call.authority.check(self._engine.state, command)
         await self._remove_abandoned(command, call)
@@ -148,14 +149,14 @@ class FleetServicer:
         command, notes = fit_report(state.fleet, command, embedded=self._writer.is_embedded)
         response = await self._register(command, request, call)
         response.notes.extend(notes)
-        if self._tracked is not None:
-            self._tracked.add(command.node_id)
+        if self._reported_nodes is not None:
+            self._reported_nodes.add(command.node_id)
         return response
 
     async def _remove_abandoned(self, command: commands.MergeNode, call: Call) -> None:
         """Remove the nodes that a report replaces, if the caller may report them."""
         origin = commands.Origin(call.principal)
-        for node_id in find_abandoned(self._engine.state, command, self._tracked):
+        for node_id in find_abandoned(self._engine.state, command, self._reported_nodes):
             state = self._engine.state
             with suppress(Forbidden):
                 call.authority.check_target(state, node_target(state, node_id))
@@ -177,9 +178,8 @@ class FleetServicer:
             if (error.code, error.field) == (rejections.NODE_STATE, "capacity"):
                 raise requests.empty_capacity_error() from error
             raise
-        await self._claim(
-            acquired_by_registration(self._engine.state, call.authority, command), call
-        )
+        acquired = acquired_by_registration(self._engine.state, call.authority, command)
+        await self._record_owner(acquired, call)
         if self._api_rate_limit:
             await self._add_rate_limits(request, call)
         node = views.node(self._engine.state, command.node_id)
@@ -191,7 +191,7 @@ class FleetServicer:
             and kind in self._engine.state.kinds.names
         ]
         if command.provider:
-            notes += self._note_pooling(command.node_id, before, call)
+            notes += self._pooling_notes(command.node_id, before, call)
         after = self._engine.state.fleet.find(command.node_id)
         return fleet_pb2.RegisterNodeResponse(
             node=responses.node_to_proto(node) if node else None,
@@ -203,7 +203,7 @@ class FleetServicer:
             removed_cards=_cards_only_in(before, after),
         )
 
-    def _note_pooling(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:
+    def _pooling_notes(self, provider: str, before: NodeRegistered | None, call: Call) -> list[str]:
         state = self._engine.state
         view = call.view(state)
         providers = filter(None, (state.fleet.registered[row] for row in state.fleet.providers()))
@@ -240,7 +240,7 @@ class FleetServicer:
         outcome = await self._writer.execute(command, idempotency, call)
         return outcome, watch.describe(self._engine.state) if watch else []
 
-    async def _claim(self, node_ids: tuple[str, ...], call: Call) -> None:
+    async def _record_owner(self, node_ids: tuple[str, ...], call: Call) -> None:
         """Record the caller as the owner. If that fails, its next report tries again."""
         if node_ids:
             claim = ClaimNodes(call.principal, node_ids)
@@ -285,7 +285,7 @@ class FleetServicer:
                 del measured[load.node_id]
         unknown = self._ticker.heartbeat(node_ids, measured, requests.parse_busy_devices(request))
         self._ticker.record_idle_gpus(idle_ms)
-        await self._claim(unowned, call)
+        await self._record_owner(unowned, call)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)
 
     async def ListRestrictions(

@@ -62,14 +62,7 @@ class StateCursor:
     def rewind(self, index: int) -> int:
         """Move to the closest state at or below `index` and return its index, to fold from."""
         current = self.state.index
-        nearest = next(
-            (
-                snapshot_index
-                for snapshot_index in self._snapshots.indices()
-                if snapshot_index <= index
-            ),
-            0,
-        )
+        nearest = next((each for each in self._snapshots.indices() if each <= index), 0)
         if nearest <= current <= index:
             return current
         self.reset()
@@ -86,12 +79,12 @@ class StateCursor:
         for index, data in blocks:
             previous = self.chain
             if index > until:
-                self._check_missing(previous, index, data)
+                self._require_no_gap(previous, index, data)
                 return
             try:
                 self.chain = fold_block(self.state, previous, index, data)
             except DataDirectoryError:
-                self._check_missing(previous, index, data)
+                self._require_no_gap(previous, index, data)
                 self.reset()
                 raise
 
@@ -117,8 +110,8 @@ class StateCursor:
         self._serialized = whole if end < whole.total_bytes else None
         return whole._replace(data=whole.data[offset:end])
 
-    def _check_missing(self, chain: bytes, index: int, data: bytes) -> None:
-        if not _extends_chain(chain, data):
+    def _require_no_gap(self, chain: bytes, index: int, data: bytes) -> None:
+        if _follows_gap(chain, data):
             self.reset()
             raise MissingBlocks(index)
 
@@ -127,9 +120,9 @@ class StateCursor:
         self.state, self.chain = state, bytes.fromhex(manifest.chain)
 
 
-def _extends_chain(chain: bytes, data: bytes) -> bool:
-    """Return whether a block extends `chain`. Also True if unreadable: corrupt, not missing."""
+def _follows_gap(chain: bytes, data: bytes) -> bool:
+    """Return whether blocks are missing before this one. An unreadable block is corrupt, so it shows no gap."""
     try:
-        return extends_chain(chain, data)
+        return not extends_chain(chain, data)
     except ValueError:
-        return True
+        return False
