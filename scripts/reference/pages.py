@@ -41,7 +41,7 @@ END_REASON_MEANINGS: Final = {
     events.NODE_LOST: "Its node or provider was lost for longer than the lost-node timeout.",
     events.TERMINATED: "An operator terminated the allocation.",
 }
-MEMBERSHIP_MEANINGS: Final = {
+SERVER_REJECTION_MEANINGS: Final = {
     status.NO_OTHER_REPLICA: "No other voter can take over leadership.",
     status.AUDIT_CHAIN_BROKEN: "Stored or archived events were altered, or cannot be decrypted.",
     status.UNKNOWN_PRICE: "The price to delete is not in the list.",
@@ -199,13 +199,16 @@ def errors_page() -> Iterator[str]:
     )
     yield (
         "The Python client adds `KEY_IN_USE`, when `acquire` finds "
-        "[another caller with its idempotency key](clients.md#callers-that-share-a-key)."
+        "[another caller with its idempotency key](clients.md#callers-that-share-a-key). "
+        "The SDK wrapper and the proxy add `UNMETERED_CALL`, when a cost budget covers a call "
+        "[whose usage they cannot meter](llm.md)."
     )
-    yield "## Membership rejections"
+    yield "## Other rejections"
+    yield "These concern membership, the audit trail, prices and overload."
     yield table(
         ("Code", "gRPC status", "Meaning"),
         (
-            (f"`{code}`", grpc_code.name, MEMBERSHIP_MEANINGS[code])
+            (f"`{code}`", grpc_code.name, SERVER_REJECTION_MEANINGS[code])
             for code, grpc_code in status.STATUS_BY_REJECTION.items()
             if code not in specs
         ),
