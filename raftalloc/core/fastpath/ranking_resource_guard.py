@@ -31,6 +31,8 @@ _SUM_MAX: Final = FLEET_AMOUNT_MAX // KINDS_MAX
 
 
 class RankingResourceGuard(NamedTuple):
+    """The result of `check`."""
+
     holds: bool  # Whether the ranking resources stay the same throughout the run.
     guarded_nodes: tuple[int, ...] = ()  # `holds` assumes that the run grants nothing on these.
 
