@@ -103,7 +103,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rotation",
         type=int,
         metavar="TURN",
-        help="of the heavy tests, run only this turn's twentieth",
+        help="run this turn's twentieth of the heavy tests, and its quarter of each slow test's cases",
     )
     parser.addoption("--costs", type=int, metavar="N", help="list the N costliest files and tests")
 
@@ -174,11 +174,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not config.getoption(option):
             _deselect(config, items, [item for item in items if item.get_closest_marker(marker)])
     if (turn := config.getoption("--rotation")) is not None:
-        heavy = (item for item in items if item.get_closest_marker("heavy"))
-        _deselect(config, items, [item for item in heavy if not rotation.is_due(item.nodeid, turn)])
+        _deselect(config, items, _find_out_of_turn(items, turn))
     if hasattr(config, "workerinput"):
         long = {i.path for i in items if any(map(i.get_closest_marker, ("slow", "cluster")))}
         items.sort(key=lambda item: item.path not in long)
+
+
+def _find_out_of_turn(items: list[pytest.Item], turn: int) -> list[pytest.Item]:
+    slow = [item for item in items if item.get_closest_marker("slow")]
+    heavy = {item.nodeid for item in slow if item.get_closest_marker("heavy")}
+    due = rotation.select_cases({item.nodeid for item in slow} - heavy, turn)
+    due.update(test_id for test_id in heavy if rotation.is_due(test_id, turn))
+    return [item for item in slow if item.nodeid not in due]
 
 
 def _deselect(config: pytest.Config, items: list[pytest.Item], unwanted: list[pytest.Item]) -> None:

@@ -1,4 +1,4 @@
-"""Twenty consecutive turns of the rotation run each heavy test once."""
+"""Consecutive turns of the rotation run each heavy test, and each case of a slow one."""
 
 import subprocess
 import sys
@@ -9,11 +9,11 @@ import pytest
 from tests import rotation
 from tools.support.releases import ROOT
 
-FILE = "tests/core/test_random_commands.py"
+FILES = "tests/core/test_random_commands.py", "tests/core/test_restored_replica.py"
 
 
 def collect(*options):
-    command = [sys.executable, "-m", "pytest", "--all", "--collect-only", "-q", FILE, *options]
+    command = [sys.executable, "-m", "pytest", "--all", "--collect-only", "-q", *FILES, *options]
     output = subprocess.check_output(command, cwd=ROOT, text=True)
     return {line for line in output.splitlines() if "::" in line}
 
@@ -26,10 +26,23 @@ def test_consecutive_turns_run_each_test_once(first_turn):
     assert runs == dict.fromkeys(tests, 1)
 
 
+@pytest.mark.parametrize("first_turn", [0, 7, 4321])
+def test_each_turn_runs_every_slow_function_and_four_turns_every_case(first_turn):
+    functions = {f"tests/test_example.py::test_{count}": count for count in range(1, 12)}
+    tests = {f"{name}[{case}]" for name, count in functions.items() for case in range(count)}
+    turns = [rotation.select_cases(tests, first_turn + step) for step in range(4)]
+    for selected in turns:
+        assert {test.partition("[")[0] for test in selected} == functions.keys()
+        assert len(selected) < len(tests) / 3
+    assert set.union(*turns) == tests
+
+
 @pytest.mark.slow
-def test_option_keeps_the_other_tests_and_the_heavy_ones_that_are_due():
-    heavy, others = collect("-m", "heavy"), collect("-m", "not heavy")
+def test_option_keeps_the_quick_tests_and_the_others_that_are_due():
+    heavy, slow = collect("-m", "heavy"), collect("-m", "slow and not heavy")
+    quick = collect("-m", "not slow")
     due = {test for test in heavy if rotation.is_due(test, 13)}
-    assert others
+    assert quick
+    assert slow
     assert 0 < len(due) < len(heavy)
-    assert collect("--rotation", "13") == others | due
+    assert collect("--rotation", "13") == quick | due | rotation.select_cases(slow, 13)
