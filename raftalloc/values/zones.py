@@ -85,6 +85,8 @@ def list_days(zone: Zone, from_ms: int, until_ms: int) -> dict[int, str]:
 
 
 def _date(at_ms: int, zone: Zone) -> date:
+    if isinstance(zone, str):
+        return datetime.fromtimestamp(at_ms // 1000, _load(zone)).date()
     day = datetime.fromtimestamp(at_ms // 1000, UTC).date() + timedelta(days=1)
     while at_ms < midnight_ms(day, zone):
         day -= timedelta(days=1)
