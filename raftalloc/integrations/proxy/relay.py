@@ -149,10 +149,12 @@ class Relay:
         now = asyncio.get_running_loop().time
         deadline = now() + KEEP_ALIVE_SECONDS
         is_blank = True
-        # The request for an unknown path does not tell whether its answer is a stream.
+        # The request for an unknown path does not tell whether its answer is a stream. Text usually is.
         may_stream = (
             self._route.purpose is Purpose.ALLOWED and self._response.content_length is None
         )
+        if may_stream and self._response.content_type == "text/plain":
+            return
         self._memory = memory, principal
         while not (self._has_ended or ((is_blank or may_stream) and now() >= deadline)):
             self._held.append(chunk := await self._read())

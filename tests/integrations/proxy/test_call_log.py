@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import logging
+import math
 import stat
 from collections import Counter
 from datetime import datetime
@@ -199,6 +200,19 @@ def test_keep_alives_and_streams_of_json_are_not_held(team, provider, monkeypatc
     provider.script = lambda: Reply(200, chunks(), JSON)
     response = team.send(path).getresponse()
     assert (response.read(1), response.headers[COST]) == (start, None)
+
+
+def test_text_stream_of_an_allowed_path_starts_at_once(team, provider, monkeypatch):
+    monkeypatch.setattr(relay, "KEEP_ALIVE_SECONDS", math.inf)
+    team.serve(allowed=("/generate",))
+
+    def chunks():
+        yield b"a"
+        provider.resume.wait()
+        yield b"b"
+
+    provider.script = lambda: Reply(200, chunks(), {"content-type": "text/plain"})
+    assert team.send("/generate").getresponse().read(1) == b"a"
 
 
 def test_padding_is_passed_on_within_the_default_timeout_of_httpx():
