@@ -7,10 +7,18 @@ import pytest
 
 from raftalloc.client.stubs.generated import QuotasService
 from raftalloc.errors import Unavailable
+from raftalloc.integrations.proxy.models import allowed
 from tests.integrations.llm.support import PROMPT, eventually
 from tools.support.mock_provider.replies import error_reply, json_reply
+from tools.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _fresh_lists(monkeypatch):
+    """Keep a pause of the machine from showing an earlier list."""
+    monkeypatch.setattr(allowed, "REREAD_SECONDS", WAIT_TIMEOUT_S)
 
 
 def entries(*names, key="id"):

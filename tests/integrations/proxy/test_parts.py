@@ -9,6 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from raftalloc.api.v1.access_pb2 import WhoAmIResponse
+from raftalloc.api.v1.quotas_pb2 import GetBalanceResponse
 from raftalloc.errors import (
     InvalidRequest,
     NoLeader,
@@ -27,6 +28,7 @@ from raftalloc.integrations.proxy.calls import Capacity
 from raftalloc.integrations.proxy.compression import GzipDecoder
 from raftalloc.integrations.proxy.errors import ProxyError, to_response
 from raftalloc.integrations.proxy.filters import SecretFilter
+from raftalloc.integrations.proxy.models.allowed import ModelLists
 from raftalloc.integrations.proxy.options import parse_upstreams
 from raftalloc.integrations.proxy.upstreams import Purpose, find_route
 
@@ -294,3 +296,24 @@ def test_a_token_outlasts_only_a_short_outage(run, monkeypatch):
         await account.verify()
 
     run(scenario())
+
+
+def test_listing_waits_no_longer_for_a_silent_cluster_than_a_call():
+    async def advance(seconds):
+        asyncio.get_running_loop().time.return_value += seconds
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    async def scenario():
+        client = mock.AsyncMock()
+        client.quotas.get_balance.return_value = GetBalanceResponse()
+        lists = ModelLists(client)
+        await lists.read(["team"], "", is_outage=False)
+        client.quotas.get_balance = lambda _: asyncio.Event().wait()
+        with mock.patch.object(asyncio.get_running_loop(), "time", return_value=0):
+            listing = asyncio.create_task(lists.read(["team"], "", is_outage=False))
+            await advance(0)
+            await advance(accounts.STALL_SECONDS)
+            assert listing.result() is None
+
+    asyncio.run(scenario())

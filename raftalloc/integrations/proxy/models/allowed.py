@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-REREAD_SECONDS: Final = 5.0
+REREAD_SECONDS: Final = 1.0
 """How long a listing waits for the cluster before it uses the lists that it knows."""
 PREFETCH_SECONDS: Final = 60.0
 """How often the lists of a token in use are read, so that its first listing can be in an outage."""
