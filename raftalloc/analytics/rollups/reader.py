@@ -216,10 +216,14 @@ class Reader:
         # An event that has just happened belongs to a period that ends now.
         until_ms = period.until_ms + (period.ends_now and not measure.is_level)
         open_ms = self._writer.day_ms
-        start_ms = max(period.from_ms, self._first_ms, self._writer.kept_from_ms[DAY])
+        from_ms = period.from_ms
+        if from_ms <= self._first_ms:
+            # Nothing precedes the first entry, and a cut there could need chunks that have expired.
+            from_ms -= from_ms % (period.step_ms or DAY_MS)
+        start_ms = max(from_ms, self._first_ms, self._writer.kept_from_ms[DAY])
         for day_ms in range(min(start_ms - start_ms % DAY_MS, open_ms), open_ms + 1, DAY_MS):
             end_ms = until_ms if day_ms == open_ms else min(until_ms, day_ms + DAY_MS)
-            cuts = _cut(max(period.from_ms, day_ms), end_ms, period.step_ms)
+            cuts = _cut(max(from_ms, day_ms), end_ms, period.step_ms)
             if not cuts:
                 continue
             if day_ms < open_ms and cuts == [day_ms, day_ms + DAY_MS]:

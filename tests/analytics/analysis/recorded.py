@@ -21,11 +21,11 @@ DAY = 24 * HOUR
 class RecordedLog(MemoryLog):
     """Times are seconds after `EPOCH_MS`."""
 
-    def __init__(self, *setup, rules=RULES_VERSION, limits=NO_LIMITS):
+    def __init__(self, *setup, rules=RULES_VERSION, limits=NO_LIMITS, start=0):
         super().__init__(rules=None)
         self.fold = Fold(MemoryChunks(), limits)
         self.now = 0
-        self.at(0, SwitchRules(rules), *setup)
+        self.at(start, SwitchRules(rules), *setup)
 
     def at(self, seconds, *commands):
         """Fire the timers that are due before a time, then apply commands and return their outcomes."""

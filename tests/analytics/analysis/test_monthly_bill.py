@@ -95,6 +95,19 @@ def test_a_month_costs_the_same_at_any_age_in_any_zone():
     assert log.fold.writer.store.oldest_ms(BOUNDARY) >= at_ms(100 * DAY)
 
 
+@pytest.mark.parametrize(
+    ("zone", "has_early_change", "age_days"), [("", True, 40), ("America/New_York", False, 100)]
+)
+def test_the_first_day_of_a_cluster_stays_on_its_bill(zone, has_early_change, age_days):
+    start = NOVEMBER + 14 * HOUR + 30 * 60 + 10
+    changes = [(at_ms(start + 5), {}, {"openai": {"input_tokens": 1}})] * has_early_change
+    prices = replace(set_prices({"cpu": 1}, None, *changes), timezone=zone)
+    job = allocate(cpu=1000, duration_ms=3 * HOUR * 1000)
+    log = RecordedLog(node("n", cpu=1000), prices, job, limits=LIMITS, start=start)
+    log.at(NOVEMBER + age_days * DAY)
+    assert bill(log, month="2024-11").total == pytest.approx(3)
+
+
 def test_boundaries_cover_every_time_zone():
     offsets = {
         datetime(2025, month, 1, tzinfo=ZoneInfo(name)).utcoffset().total_seconds() / 60
