@@ -178,11 +178,18 @@ def call_prices(table: PriceTable, provider: str, model: str) -> Mapping[str, in
 def _describe_filled(parts: Iterable[tuple[History, Pricing]]) -> Iterator[str]:
     """Name the costliest tokens that were charged at the price of other tokens."""
     filled = Counter[tuple[str, str, str]]()
+    above_input = set()
     for _, pricing in parts:
         filled.update(pricing.filled)
+        for provider, model, dimension in pricing.filled:
+            prices = pricing.of_calls(provider, model)
+            if prices.get(dimension) != prices.get(INPUT):
+                above_input.add((provider, model, dimension))
     for (provider, model, dimension), _ in (+filled).most_common(FILLED_WARNINGS_MAX):
         of_model = f" of model {model}" if model else ""
         rule = _FILL_RULES.get(dimension, "at the model's highest price")
+        if dimension in _FILL_RULES and (provider, model, dimension) not in above_input:
+            rule = _FILL_RULES[CACHE_READ]  # Rules 13 charged cache writes so too.
         if dimension == TOKENS:  # A price for these would replace those of input and output.
             yield (
                 f"calls to {provider}{of_model} did not split their tokens into input and output, "

@@ -55,6 +55,16 @@ def test_price_applies_to_a_call_of_the_present_millisecond():
     assert report(log).total == pytest.approx(5)
 
 
+@pytest.mark.parametrize(("rules", "total", "rule"), [(13, 4, "as input"), (14, 5, "1.25 times")])
+def test_warning_names_what_an_unpriced_cache_write_has_cost(rules, total, rule):
+    log = RecordedLog(LIMIT, set_prices({}, {NAME: {"input_tokens": 4}}), rules=rules)
+    log.at(HOUR, *call(cache_write_tokens=M))
+    log.at(2 * HOUR)
+    found = report(log)
+    assert found.total == pytest.approx(total)
+    assert rule in str(found.warnings)
+
+
 def test_each_model_has_its_cost_whatever_the_grouping():
     prices = set_prices({"cpu": 1}, {NAME: {"small": {"input_tokens": 1}, "large": {"tokens": 5}}})
     log = RecordedLog(LIMIT, prices, node("n", cpu=1000), allocate(cpu=1000))
