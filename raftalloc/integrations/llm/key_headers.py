@@ -9,14 +9,12 @@ from raftalloc.integrations.llm.providers import ANTHROPIC, AZURE, GEMINI, find_
 BEARER: Final = "authorization"
 ACCESS_TOKEN_PREFIXES: Final = ("eyJ", "ya29.", "sk-ant-oat")
 """The OAuth tokens of Microsoft, Google and Anthropic, which none of them takes as an API key."""
-GOOGLE_KEY_PREFIXES: Final = ("AIza", "AQ.")
-"""Google's own API keys, which a gateway can only pass on."""
 _OPENAI_PATH: Final = re.compile(r"/openai/|/(chat/completions|embeddings)$")
 
 
 @functools.lru_cache(256)
 def choose_key_headers(
-    host: str, path: str, used: str, *, is_access_token: bool, is_google_key: bool
+    host: str, path: str, used: str, *, is_access_token: bool
 ) -> tuple[str, ...]:
     """Return the lowercase headers for the key of a call whose caller authenticated in `used`."""
     provider = find_provider(host, path)
@@ -26,12 +24,11 @@ def choose_key_headers(
     if re.fullmatch(AZURE.host, host) and not path.startswith("/openai/"):
         # Foundry also takes a key as a bearer token.
         return (BEARER if used == BEARER else needed,)
-    is_google = host.endswith(".googleapis.com") or (provider is GEMINI and is_google_key)
+    is_google = provider is GEMINI or host.endswith(".googleapis.com")
     if is_google or (provider.host and re.fullmatch(provider.host, host)):
         return (needed,)
     # Another host may be a gateway that wants the caller's header. Some reject a second one, so only a
-    # header that is unusual for the API gets one. Gemini's SDK always sends its own, so its gateways accept that.
-    usual = (needed,) if needed == GEMINI.key_header else (needed, BEARER, AZURE.key_header)
-    if used in usual or provider is AZURE or is_access_token:
+    # header that is unusual for the API gets one.
+    if used in (needed, BEARER, AZURE.key_header) or provider is AZURE or is_access_token:
         return (used,)
     return (used, needed)

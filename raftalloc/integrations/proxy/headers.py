@@ -4,12 +4,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.errors import InvalidRequest, Unauthenticated
-from raftalloc.integrations.llm.key_headers import (
-    ACCESS_TOKEN_PREFIXES,
-    BEARER,
-    GOOGLE_KEY_PREFIXES,
-    choose_key_headers,
-)
+from raftalloc.integrations.llm.key_headers import ACCESS_TOKEN_PREFIXES, BEARER, choose_key_headers
 from raftalloc.integrations.proxy.filters import SECRET_LENGTH_MIN
 from raftalloc.integrations.proxy.upstreams import Purpose, Route, Upstream
 
@@ -96,13 +91,8 @@ def _key_headers(route: Route, credential: Credential) -> Headers:
     used, scheme, _ = credential
     names: tuple[str, ...] = (upstream.key_header or used,)
     if upstream.is_llm and not upstream.key_header:
-        names = choose_key_headers(
-            upstream.host,
-            route.path,
-            used,
-            is_access_token=upstream.key.startswith(ACCESS_TOKEN_PREFIXES),
-            is_google_key=upstream.key.startswith(GOOGLE_KEY_PREFIXES),
-        )
+        is_access_token = upstream.key.startswith(ACCESS_TOKEN_PREFIXES)
+        names = choose_key_headers(upstream.host, route.path, used, is_access_token=is_access_token)
         if not scheme and used == BEARER:
             scheme = "Bearer "
     schemes = {BEARER: "Bearer ", used: scheme}

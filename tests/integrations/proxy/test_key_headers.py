@@ -27,7 +27,7 @@ def key_headers(host, path, used, key="key", scheme="Bearer ", **options):
     [
         (GEMINI_HOST, GENERATE, "key", GOOGLE),
         (GEMINI_HOST, "/v1/models", "key", GOOGLE),
-        ("gateway.test", GENERATE, "AIzaKey", GOOGLE),
+        ("gateway.test", GENERATE, "key", GOOGLE),
         ("aiplatform.googleapis.com", VERTEX, "key", GOOGLE),
         (GEMINI_HOST, "/v1beta/openai/chat/completions", "key", BEARER),
         (GEMINI_HOST, "/v1beta/openai/models", "key", BEARER),
@@ -55,8 +55,6 @@ def test_known_api_gets_its_own_header_whichever_had_the_token(host, path, key, 
         (CHAT, X_API, [X_API, BEARER]),
         ("/v1/messages", X_API, [X_API]),
         ("/v1/messages", BEARER, [BEARER]),
-        (GENERATE, BEARER, [BEARER, GOOGLE]),
-        (GENERATE, AZURE, [AZURE, GOOGLE]),
         (GENERATE, GOOGLE, [GOOGLE]),
         ("/openai/v1/responses", AZURE, [AZURE]),
         ("/openai/deployments/d/chat/completions", BEARER, [BEARER]),
@@ -64,10 +62,6 @@ def test_known_api_gets_its_own_header_whichever_had_the_token(host, path, key, 
 )
 def test_unknown_host_also_gets_the_header_of_the_caller(path, used, sent):
     assert list(key_headers("gateway.test", path, used)) == sent
-
-
-def test_gateway_for_gemini_gets_an_access_token_in_the_header_of_the_caller():
-    assert key_headers("gateway.test", GENERATE, GOOGLE, "eyJkey") == {GOOGLE: "eyJkey"}
 
 
 @pytest.mark.parametrize(
