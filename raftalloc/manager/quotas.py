@@ -173,7 +173,7 @@ class QuotaMixin(ManagerBase):
             agent_type: Name of the quota. Its other settings are unchanged.
             name: Name of the rule. An existing rule with this name is replaced.
             rule: Conditions and action, such as "waits>5m, fleet<70%: nominal+20%, for=10m". See
-                docs/reference/setup-file.md for the syntax.
+                `raftalloc quota rule add --help` for the syntax.
 
         Returns:
             The updated quota and its usage.

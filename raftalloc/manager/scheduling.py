@@ -53,7 +53,7 @@ class SchedulingMixin(ManagerBase):
             order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
                 "priority_with_fair_tree".
             ageing: Wait per priority class after which a starved request goes first; 0 disables it.
-            backfill: "greedy", "easy" or "conservative".
+            backfill: "none", "greedy", "easy" or "conservative".
             backfill_depth: Number of queue buckets that conservative backfill protects, 1 to 256.
             preemption: "none" or "lower_priority".
             reclaim: Policy for reclaiming borrowed quota: "none", "own" or "fair".

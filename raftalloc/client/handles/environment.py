@@ -13,8 +13,8 @@ Variables:
     `RAFTALLOC_SUPPLIER_EMULATOR` and so on: The node or provider that supplies each kind.
     `RAFTALLOC_ATTRIBUTE_EMULATOR_SERIAL` and so on: Each attribute of a kind's provider.
     `RAFTALLOC_GRANTED_THREADS`: The cores, rounded down to at least 1. Set only if `cpu` is requested.
-    `OMP_NUM_THREADS`, and its equivalents for OpenBLAS, MKL, BLIS, Accelerate, NumExpr, Numba, Rayon, Polars
-        and Go: The same number, unless already set. If you set `OMP_NUM_THREADS`, the others default to it.
+    `OMP_NUM_THREADS`: The same number, unless already set. So are its equivalents for OpenBLAS, MKL, BLIS,
+        Accelerate, NumExpr, Numba, Rayon, Polars and Go. If you set `OMP_NUM_THREADS`, the others default to it.
     `RAFTALLOC_GRANTED_GPU_MEMORY_MIB`: For a share of a card, its part of the node's `gpu.memory_gb`, if that
         is known.
     `XLA_PYTHON_CLIENT_PREALLOCATE=false`: For a share, unless you set it, `XLA_CLIENT_MEM_FRACTION`,
