@@ -330,6 +330,17 @@ def boot_id(root: Path) -> str:
     return hashlib.sha256(identity.encode()).hexdigest()[:16]
 
 
+def find_group_members(group_id: int, *, with_file: str) -> list[int]:
+    """Return the processes of a process group that have a file open."""
+    pids = []
+    for process in psutil.process_iter():
+        with suppress(OSError, psutil.Error):
+            is_member = os.getpgid(process.pid) == group_id
+            if is_member and any(each.path == with_file for each in process.open_files()):
+                pids.append(process.pid)
+    return pids
+
+
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, or 0 if it is missing or a zombie."""
     try:

@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -84,21 +83,16 @@ class Process:
         return True
 
     def find_helpers(self, log: Path) -> list[Process]:
-        """Return the children that have outlived this process, and still write to its `log`."""
+        """Return the children that have outlived this process, which wrote to `log`."""
         try:
             os.killpg(self.pid, 0)
         except OSError:
             return []
-        import psutil  # Deferred: it is slow to import.
+        from raftalloc.agent.host import find_group_members  # Deferred: psutil is slow to import.
 
-        helpers = []
-        for each in psutil.process_iter():
-            with suppress(OSError, psutil.Error):
-                is_member = os.getpgid(each.pid) == self.pid != each.pid
-                # The ID of the group may have been reused.
-                if is_member and str(log.resolve()) in (file.path for file in each.open_files()):
-                    helpers.append(Process(each.pid, _start_ticks(each.pid)))
-        return helpers
+        # The log tells them from a later group with the same ID.
+        pids = find_group_members(self.pid, with_file=str(log.resolve()))
+        return [Process(pid, _start_ticks(pid)) for pid in pids]
 
 
 def _start_ticks(pid: int) -> int:

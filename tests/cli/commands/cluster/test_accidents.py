@@ -8,8 +8,7 @@ import re
 import shutil
 import signal
 import socket
-from contextlib import suppress
-from itertools import filterfalse
+import subprocess
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -240,15 +239,15 @@ def test_down_ends_the_hung_store_of_a_killed_replica(site):
     (pid,) = pids()
     replica = psutil.Process(pid)
     helpers = replica.children()
-    replica.kill()
-    try:
-        asyncio.run(until(lambda: has_exited(replica)))  # Its exit would resume a suspended child.
-        for helper in helpers:
-            with suppress(psutil.NoSuchProcess):
+    assert helpers
+    # Without this member, the group would be orphaned, and the kernel would resume the helpers.
+    with subprocess.Popen(["sleep", "300"], process_group=pid) as bystander:
+        try:
+            for helper in helpers:
                 helper.suspend()
-        site.succeed("down")
-        assert helpers
-        assert all(map(has_exited, helpers))
-    finally:
-        for helper in filterfalse(has_exited, helpers):
-            helper.kill()
+            replica.kill()
+            site.succeed("down")
+            assert all(map(has_exited, helpers))
+            assert bystander.poll() is None
+        finally:
+            os.killpg(pid, signal.SIGKILL)
