@@ -153,6 +153,8 @@ def pytest_itemcollected(item: pytest.Function) -> None:
     """Add the markers that follow from a test's location and fixtures."""
     if _SERVER_FIXTURES.intersection(item.fixturenames) or item.get_closest_marker("heavy"):
         item.add_marker("slow")
+    if main_tier.includes(item.path):
+        item.add_marker("main")
     uses_real_time = "run" in item.fixturenames or hasattr(item.module, "subprocess")
     if item.nodeid.startswith(_CPU_BOUND_PATHS) and not uses_real_time:
         item.add_marker("cpu_bound")

@@ -26,6 +26,7 @@ def is_selected(config):
     return not has_paths and not any(config.getoption(name, None) for name in filters)
 
 
+@functools.cache
 def includes(path):
     """Return whether a file or folder is listed, lies in a listed folder, or has a listed path below it."""
     listed = listed_paths()

@@ -90,7 +90,7 @@ def test_any_failing_check_fails_the_run(run_ci, call):
     assert run_ci(failing=f"{call} *")[0] == 7
 
 
-@pytest.mark.parametrize("failing", ["lint *", "test --costs*root", "test --costs*nobody"])
+@pytest.mark.parametrize("failing", ["lint *", "test --costs=20 on*", "test --costs*not main*"])
 def test_lint_or_a_quick_test_fails_before_any_slow_check(run_ci, failing):
     code, calls = run_ci(failing=failing)
     assert code == 7
@@ -98,11 +98,11 @@ def test_lint_or_a_quick_test_fails_before_any_slow_check(run_ci, failing):
     assert not any("--all" in call for call in calls)
 
 
-def test_main_tests_run_in_the_clone_and_all_quick_tests_without_root(run_ci):
+def test_main_tests_and_the_other_quick_tests_run_without_root(run_ci):
     _, calls = run_ci()
     assert {call for call in calls if call.startswith("test --costs")} == {
-        f"test --costs=20 on Python {VERSION}.0 as root",
-        f"test --costs=20 tests on Python {VERSION}.0 as nobody",
+        f"test --costs=20 on Python {VERSION}.0 as nobody",
+        f"test --costs=20 -m not main on Python {VERSION}.0 as nobody",
     }
 
 

@@ -46,3 +46,10 @@ def test_selection_reaches_unlisted_files(selection):
     output = collect(*selection)
     assert UNLISTED in output
     assert main_tier.HINT not in output
+
+
+@pytest.mark.slow
+def test_marker_selects_the_quick_tests_that_a_plain_run_omits():
+    output = collect("-m", "not main")
+    assert UNLISTED in output
+    assert LISTED not in output

@@ -41,6 +41,7 @@ def test_changelog_dates_every_release():
 
 
 @pytest.mark.skipif(not has_commit(RELEASES["0.1.0"]), reason="needs the repository's full history")
+@pytest.mark.slow  # CI runs the quick tests without the history.
 def test_each_release_is_tagged_once(tmp_path):
     def git(*arguments):
         return subprocess.check_output(["git", *arguments], cwd=tmp_path, text=True).strip()
