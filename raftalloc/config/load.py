@@ -93,6 +93,7 @@ def _build_config(source: Source, values: Mapping[str, Any]) -> Config:
         setup=setup_sections(source, values),
         replica_sections=replica_sections(values),
         warnings=tuple(source.warnings()),
+        is_empty=not source.document.values,
         throttling=throttling.get("enabled", True),
         api_rate_limit=throttling.get("api_rate_limit", ""),
         **{name: _build_section(name, values.get(name, {})) for name in SECTIONS},

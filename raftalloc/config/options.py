@@ -317,6 +317,7 @@ class Config:
         setup: The sections of replicated settings that the file has, even if they are empty.
         replica_sections: The sections with options that a replica reads only when it starts.
         warnings: Describes the files that were probably meant to apply, but do not.
+        is_empty: Whether the file and its includes set nothing.
         api_rate_limit: The request rate of each API provider while `throttling` is on, or "".
     """
 
@@ -345,6 +346,7 @@ class Config:
     recovery: Recovery = Recovery()
     upgrade: Upgrade = Upgrade()
     warnings: tuple[str, ...] = field(default=(), compare=False)
+    is_empty: bool = field(default=False, compare=False)
 
     def replica(self, replica_id: str) -> Replica:
         """Return the replica with this id. Raises ConfigError if it is not configured."""

@@ -43,6 +43,7 @@ class QuotaFile:
     defaults: Section
     deleted: Sequence[str]
     skipped: Sequence[str] = ()
+    is_empty: bool = False
 
 
 def load_quota_file(path: Path) -> QuotaFile:
@@ -59,6 +60,7 @@ def load_quota_file(path: Path) -> QuotaFile:
         quota_defaults(source, values),
         values.get("deleted", ()),
         skipped,
+        is_empty=not source.document.values,
     )
 
 

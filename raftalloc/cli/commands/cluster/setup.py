@@ -15,12 +15,11 @@ import typer
 from raftalloc.cli import output
 from raftalloc.cli.commands.auth.leftovers import warn_about_removed
 from raftalloc.cli.commands.quota.budget_changes import warning_about_budgets
-from raftalloc.cli.commands.quota.main import apply_quota_file, diff_quota_file
+from raftalloc.cli.commands.quota.main import apply_quota_file, diff_quota_file, empty_file_error
 from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.client.stubs.quotas import fetch_defaults
 from raftalloc.config import Config, load_config
 from raftalloc.config.document import FILE_BYTES_MAX, count_values
-from raftalloc.config.source import Source
 from raftalloc.config.syntax import VALUES_MAX
 from raftalloc.errors import InvalidRequest
 
@@ -63,20 +62,20 @@ def diff(
 ) -> None:
     """Show the changes that `apply` would make."""
     file = _check_arguments(path, file, everything=everything, prune=prune)
-    if exit_code and not Source.read(file, {}).document.values:
-        problem = f"{file} is empty, so it would match any cluster"
-        raise InvalidRequest("exit-code", problem, "restore the file, or repeat its export")
     if everything:
-        differs = _diff_setup(connection, file, prune=prune)
+        differs = _diff_setup(connection, file, prune=prune, is_check=exit_code)
     else:
-        differs = diff_quota_file(connection, file, may_skip=not exit_code)
+        differs = diff_quota_file(connection, file, is_check=exit_code)
     if differs and exit_code:
         raise typer.Exit(int(output.Exit.FAILURE))
 
 
-def _diff_setup(connection: Connection, file: Path, *, prune: bool) -> bool:
+def _diff_setup(connection: Connection, file: Path, *, prune: bool, is_check: bool) -> bool:
     """Print the changes to the whole set-up, and return whether there are any."""
-    plan = compare(connection, load_config(file, {}, embedded=True), prune=prune)
+    config = load_config(file, {}, embedded=True)
+    if is_check and config.is_empty:
+        raise empty_file_error(file)
+    plan = compare(connection, config, prune=prune)
     for change in [] if connection.as_json else plan.changes:
         print_change(change)
     _print_notes(plan)

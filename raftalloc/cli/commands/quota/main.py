@@ -259,15 +259,22 @@ def show_diff(connection: Connection, file: File) -> None:
     diff_quota_file(connection, file)
 
 
-def diff_quota_file(connection: Connection, file: Path, *, may_skip: bool = True) -> bool:
-    """Print the changes to the quotas, and return whether there are any."""
+def diff_quota_file(connection: Connection, file: Path, *, is_check: bool = False) -> bool:
+    """Print the changes to the quotas, and return whether there are any. A drift check must compare all of the file."""
     content = load_quota_file(file)
-    if content.skipped and not may_skip:
+    if is_check and content.is_empty:
+        raise empty_file_error(file)
+    if is_check and content.skipped:
         problem = f"would not compare {', '.join(content.skipped)}"
         raise InvalidRequest("exit-code", problem, "add --all")
     request, rows, _ = _plan_file_change(connection, content)
     connection.show(request, lambda: _print_file_diff(file, content, rows))
     return bool(rows)
+
+
+def empty_file_error(file: Path) -> InvalidRequest:
+    problem = f"{file} is empty, so it would match any cluster"
+    return InvalidRequest("exit-code", problem, "restore the file, or repeat its export")
 
 
 @app.command("apply", hidden=True)

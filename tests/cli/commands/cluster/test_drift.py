@@ -1,6 +1,7 @@
 """`diff --exit-code` fails exactly when `apply` would change the cluster."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,17 @@ def test_skipped_section_is_refused(cli):
 def test_empty_file_is_refused(cli, scope, text):
     write_file(text)
     assert "is empty" in cli(f"diff {scope} --exit-code -f fleet.yaml", Exit.USAGE).stderr
+
+
+@pytest.mark.parametrize("scope", ["", "--all"])
+def test_drift_is_found_in_a_pipe(cli, scope):
+    reader, writer = os.pipe()
+    os.write(writer, b"limits: {teams: {risk: {cpu: 4}}}")
+    os.close(writer)
+    try:
+        assert "risk" in cli(f"diff {scope} --exit-code -f /dev/fd/{reader}", Exit.FAILURE).stdout
+    finally:
+        os.close(reader)
 
 
 def test_export_of_a_new_cluster_matches_it(cli):
