@@ -14,6 +14,7 @@ from raftalloc.values.text import quote
 HEADER_LINES_MAX: Final = 50
 COLUMNS_MAX: Final = 2000
 SEPARATORS: Final = ",;\t| "
+_JOB_ID: Final = re.compile(r"[0-9][\w.+]*")
 _PUNCTUATION: Final = re.compile(r"[\W_]+")
 
 
@@ -69,9 +70,13 @@ class Header:
         return [name for name in self.schema.required if name not in self.columns]
 
     @property
-    def resemblance(self) -> tuple[int, bool]:
-        """Orders incomplete headers by their known columns, and then by their separator."""
-        return len(self.columns), self.separator == self.schema.separator and len(self.cells) > 1
+    def resemblance(self) -> tuple[int, int]:
+        """Orders incomplete headers. A format's own separator counts for more than only optional columns."""
+        if len(self.missing) < len(self.schema.required):
+            return 2, len(self.columns)
+        starts_with_id = len(self.cells) > 1 and _JOB_ID.fullmatch(self.cells[0])
+        is_data_row = starts_with_id and self.separator == self.schema.separator
+        return int(bool(is_data_row)), len(self.columns)
 
 
 def find_header(path: str, lines: Sequence[str], schemas: Sequence[Schema], warn: Warn) -> Header:

@@ -314,9 +314,17 @@ def test_summary_counts_the_jobs_that_the_reader_skipped(tmp_path):
     assert "3 NEVER_STARTED" in run_replay(*arguments).stdout
 
 
-def test_slurm_export_without_a_header_gets_the_sacct_command(tmp_path):
+@pytest.mark.parametrize(
+    ("row", "remedy"),
+    [
+        (SACCT_ROW, "sacct -aXP"),
+        (SACCT_ROW.replace("ana", "priority"), "sacct -aXP"),
+        ("1,0,60,1000,1024,T4|P100\n", "the columns are"),
+    ],
+)
+def test_file_without_a_header_gets_the_remedy_of_its_format(tmp_path, row, remedy):
     trace = tmp_path / "jobs.txt"
-    trace.write_text(2 * SACCT_ROW)
+    trace.write_text(2 * row)
     result = run_replay(str(trace), "--embedded", "--nodes", "uniform:1,cpu=16,memory=64")
     assert result.exit_code == 2
-    assert "sacct -aXP" in " ".join(result.stderr.split())
+    assert remedy in " ".join(result.stderr.split())
