@@ -13,7 +13,7 @@ from raftalloc.core.state.root import State
 FULL = 1 << 20
 """Stands for 100%. Fractions are integers, so that all replicas compute the same values."""
 NEW_SLOT = -1
-"""The bucket slot of a request that is not queued yet. As an index, it selects the last rank."""
+"""The bucket slot of a request that is not queued yet. As an index, it selects that request, which comes last."""
 
 
 class Requests(NamedTuple):

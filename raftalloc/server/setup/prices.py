@@ -127,14 +127,15 @@ class PriceHandler(Handler[Item]):
         return items
 
     def _preview(self, merged: PricesSet) -> Entries[Item]:
-        """Return the merged items. Each change that the merge dated keeps its undated name from the file."""
+        """Return the merged items. The merge dates each undated change, so rename those as the file has them."""
         items = self._list_items(merged)
         current = in_force(all_entries(self._stored), self._now_ms)
         for price in all_entries(merged):
             is_dated_by_merge = price.is_date_implied and price.effective_ms >= self._now_ms
             if not is_dated_by_merge or price_history.is_imported(price):
                 continue
-            change = _with_start(items.pop(_name(price)), "now")
+            dated_name, undated_name = _name(price), _name(replace(price, effective_ms=0))
+            change = _with_start(items.pop(dated_name), "now")
             old = current.get(key_of(price))
             if old and price.is_ended:  # The plan shows this as a deletion of the old price.
                 items.pop(_name(old), None)
@@ -142,7 +143,7 @@ class PriceHandler(Handler[Item]):
             if old and (old_item := items.get(_name(old))):
                 start = format_exact_time(old.effective_ms) if old.effective_ms else "the start"
                 change = replace(change, replaces=_with_start(old_item, start))
-            items[_name(replace(price, effective_ms=0))] = change
+            items[undated_name] = change
         return items
 
 
