@@ -288,6 +288,9 @@ class LimiterState:
         """Replace the estimated bill of a settled call, and charge the limits its extra use."""
         self._hold.add_overrun(overrun)
         self.meter.amend(earlier, actual, is_estimated)
+        # The limiter of a fallback model makes no calls, so it may not know of an outage yet.
+        if self._credit is not None and (self._outage is not None or not earlier):
+            self._credit.charge(actual, refund=earlier)
         self._report_soon()
 
     def flush(self, now: float) -> int:
