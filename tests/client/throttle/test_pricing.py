@@ -5,7 +5,7 @@ import re
 import pytest
 from genai_prices import Usage, calc_price, data_snapshot
 
-from raftalloc.api.v1.throttle_pb2 import CallPricing
+from raftalloc.api.v1.throttle_pb2 import Bill, CallPricing
 from raftalloc.client.throttle.pricing.billable import Counts, Details, Part
 from raftalloc.client.throttle.pricing.calls import price_call
 from raftalloc.client.throttle.pricing.list_prices import list_prices
@@ -48,6 +48,19 @@ def test_own_price_does_not_cover_another_models_tokens():
     parts = [Part("claude-opus-4-6", Counts(0, 1_000), {})]
     usage = price("anthropic", "claude-haiku-4-5", ["output"], Counts(0, 1_500), parts=parts)
     assert (usage.cost_nanos, usage.own, usage.estimated) == (25_000_000, Counts(0, 500), True)
+
+
+@pytest.mark.parametrize(
+    ("general", "is_exact", "cost_nanos"),
+    [(1, True, None), (1, False, 30_000), (0, True, 30_000)],
+    ids=["general price", "estimate", "no price"],
+)
+def test_unlisted_model_takes_the_general_price_before_a_stand_in(general, is_exact, cost_nanos):
+    loader.block()
+    prices = Bill(input_tokens=general, output_tokens=general)
+    pricing = CallPricing(list_provider="openrouter", prices=prices)
+    usage = price_call(Counts(1, 1), Details(), "acme/unlisted", pricing, is_exact=is_exact)
+    assert usage.cost_nanos == cost_nanos
 
 
 def spellings(name):

@@ -80,7 +80,9 @@ def price_call(
         whole = at_list(frozenset()) if any(own) else rest
         stated, is_sound = _stated_cost(details, (whole or _stand_in(counts))[0])
         if stated is None:
-            cost = rest or _stand_in(counts.less(own))
+            has_flat_prices = pricing.prices.input_tokens and pricing.prices.output_tokens
+            if not (rest or (is_exact and has_flat_prices)):
+                cost = _stand_in(counts.less(own))
             is_exact &= is_sound
         elif whole and rest:
             cost = max(0, stated - (whole[0] - rest[0])), True
