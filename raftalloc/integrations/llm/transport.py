@@ -273,9 +273,7 @@ class _MeteredTransport:
     ) -> Limiter:
         try:
             return self._limiter(model, type(default))
-        except (
-            InvalidRequest
-        ):  # A function may know only the models that the program asks for first.
+        except Exception:  # noqa: BLE001 - a function may know only the models that are requested first
             return default
 
     def _limiter_for_read[Limiter: (RateLimiter, SyncRateLimiter)](

@@ -9,6 +9,7 @@ import httpx2
 import openai
 import pytest
 
+from raftalloc.integrations.llm import rate_limited
 from raftalloc.runtime.system import SystemClock
 from tests.integrations.llm.support import cached, create, eventually, user, words
 from tools.support.mock_provider.account import Bucket
@@ -158,3 +159,17 @@ def test_geminis_retry_delay_pauses_the_limit(team, provider):
     assert "retryDelay" in error_of(team.client(openai))
     eventually(lambda: bool(team.limit().paused_until))
     assert team.limit().paused_until.timestamp() - before > 30
+
+
+def test_a_limiter_function_need_not_know_a_fallback_model(team, provider):
+    def choose(model):
+        if model == "spare":
+            raise ValueError(model)
+        return team.manager.rate_limiter(team.name, agent_id=f"{team.name}_1")
+
+    http_client = rate_limited(openai.DefaultHttpxClient(), choose)
+    with openai.Client(
+        base_url=f"{provider.url}/v1", api_key="unused", http_client=http_client
+    ) as client:
+        create(client, extra_body={"models": ["spare"]})
+    assert provider.statuses == {200: 1}
