@@ -3,6 +3,7 @@
 The section is sent as one patch, which the leader dates and merges into its price list. A plan previews that.
 """
 
+import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from decimal import Decimal
@@ -74,6 +75,7 @@ class PriceHandler(Handler[Item]):
         context.notes += result.notes
         zones = (zone_at(each, self._now_ms) for each in (self._stored, result.prices))
         context.notes += _describe_zone_change(*zones)
+        context.notes += _advise_imports(self._stored, result.prices)
         return self._preview(result.prices)
 
     def _build_patch(self, context: Context) -> analytics_pb2.PricePatch:
@@ -145,6 +147,17 @@ class PriceHandler(Handler[Item]):
                 change = replace(change, replaces=_with_start(old_item, start))
             items[undated_name] = change
         return items
+
+
+def _advise_imports(before: PricesSet, after: PricesSet) -> Iterator[str]:
+    """Name the import that each new list needs, because a file lacks the list's flat prices."""
+    known = {each.provider for each in before.token_prices if each.dimension == LIST}
+    known.update(each.provider for each in after.token_prices if each.model and each.source)
+    for each in after.token_prices:
+        if each.dimension == LIST and not each.is_ended and each.provider not in known:
+            option = ("--provider", each.source) if each.source != each.provider else ()
+            command = shlex.join(("raftalloc", "price", "import", each.provider, *option))
+            yield f"to price the calls to {each.provider} that carry no cost, also run `{command}`"
 
 
 def _with_start(item: Entry[Item], start: str) -> Entry[Item]:

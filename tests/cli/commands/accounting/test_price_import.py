@@ -142,3 +142,13 @@ def test_simultaneous_price_changes_are_all_kept(replica):
     with ThreadPoolExecutor(len(names)) as pool:
         list(pool.map(lambda name: replica.update_prices(token_rates={name: {"tokens": 1}}), names))
     assert {each.provider for each in replica.get_prices().token_rates} >= set(names)
+
+
+@pytest.mark.slow
+def test_a_file_with_a_new_list_advises_the_import_that_prices_every_call(cli, replica):
+    Path("setup.yaml").write_text("prices: {currency: USD, token_rates: {chat: {list: openai}}}")
+    command = "price import chat --provider openai"
+    assert f"`raftalloc {command}`" in " ".join(cli("apply --all setup.yaml").stderr.split())
+    cli(command)
+    assert bill_a_million(replica, "chat", "gpt-4o") == pytest.approx(2.5)
+    assert "price import" not in cli("diff --all --exit-code setup.yaml").stderr
