@@ -57,7 +57,7 @@ class Target:
     """One option of a request, to run from `start_ms` until `end_ms` (0 for no end).
 
     An option is the primary demand or an alternative. `respects` selects the planned starts, other than
-    claims, that it must not delay.
+    claims, that it must not delay. Only an explanation assumes that a victim `frees_kept_cards`.
     """
 
     option: Queued
@@ -65,6 +65,7 @@ class Target:
     start_ms: int
     end_ms: int
     respects: Callable[[PlannedStart], bool]
+    frees_kept_cards: bool = False
 
     def earlier_claims(self, state: State) -> list[PlannedStart]:
         """Return the other requests' claims that are due by the start."""

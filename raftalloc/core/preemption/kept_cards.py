@@ -1,15 +1,14 @@
-"""Spare the allocations whose GPUs a preemption would not free. See `scheduler.former_holders`."""
+"""Find the GPUs that a preemption would not free. See `scheduler.former_holders`."""
 
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.scheduling.saved_request import decode_saved_request
-from raftalloc.core.preemption.eligibility import column
-from raftalloc.core.scheduler.feasibility import known_parts
-from raftalloc.core.scheduler.gang_members import in_same_gangs
+from raftalloc.core.preemption.eligibility import column, freed_parts
+from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.root import State
 
 
@@ -29,15 +28,12 @@ def keeping_rows(state: State) -> Column:
     return rows.compress(np.array(keeps)[indexes])
 
 
-def is_spared(state: State, queued: Queued) -> Mask:
-    """Select the allocations that keep their cards, and their gangs, if the request needs a GPU."""
-    spared = np.zeros(state.allocations.table.high_water, np.bool_)
-    needs_gpu = any(demand.gpu for _, demand in known_parts(state, queued))
-    if needs_gpu and len(rows := keeping_rows(state)):
-        spared[rows] = True
-        keys = dict.fromkeys(column(state, "wish")[rows].tolist())
-        if gangs := [
-            key for key in keys if decode_saved_request(state.strings.text(key)).gang_size
-        ]:
-            spared |= in_same_gangs(state, gangs)
-    return spared
+def keeps_cards(state: State, row: int) -> bool:
+    key = state.allocations.get(row, "wish")
+    return bool(key) and decode_saved_request(state.strings.text(key)).keeps_cards
+
+
+def vacated_parts(state: State, row: int) -> list[Part]:
+    """Return what a victim frees for others, without the cards that its process keeps."""
+    parts = freed_parts(state, row)
+    return [part for part in parts if part[0] != GPU_COLUMN] if keeps_cards(state, row) else parts

@@ -86,7 +86,9 @@ def min_members(queued: Queued) -> int:
     return queued.terms.gang_min or queued.count
 
 
-def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> Plan | None:
+def find_plan(
+    state: State, queued: Queued, remaining: int, eligible: Mask, *, frees_kept_cards: bool = False
+) -> Plan | None:
     """Plan for the first option that `eligible` allocations can make room for.
 
     A job array gets as many of its `remaining` members as possible.
@@ -94,7 +96,8 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
     work.spend(50 + len(eligible) // 100)
     rows = np.flatnonzero(eligible)
     for option, demand in start_choices(state, queued):
-        plan = _plan_option(state, option, demand, min(remaining, option.count), rows)
+        members = min(remaining, option.count)
+        plan = _plan_option(state, option, demand, members, rows, frees_kept_cards=frees_kept_cards)
         if plan is not None:
             return plan
     return None
@@ -151,7 +154,13 @@ def _attempt_with(state: State, victims: list[int]) -> Callable[[Target, int], P
 
 
 def _plan_option(
-    state: State, option: Queued, demand: Demand, remaining: int, rows: Column
+    state: State,
+    option: Queued,
+    demand: Demand,
+    remaining: int,
+    rows: Column,
+    *,
+    frees_kept_cards: bool,
 ) -> Plan | None:
     """Return the best plan for one option over its end times. `rows` are the eligible allocations."""
     # The last mode allows the most, so its candidates include those of every other mode.
@@ -178,7 +187,7 @@ def _plan_option(
     start_ms = state.grace_end_ms
     plans = []
     for end_ms in planned_ends(state, option, start_ms):
-        target = Target(option, demand, start_ms, end_ms, respects=has_precedence)
+        target = Target(option, demand, start_ms, end_ms, has_precedence, frees_kept_cards)
         plan = _plan_target(state, target, remaining, candidates)
         has_backfill_starts = len(claims) < len(state.planned_starts.by_id)
         if plan and not plan.victims and has_backfill_starts:

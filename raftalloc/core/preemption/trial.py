@@ -17,6 +17,7 @@ from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
 from raftalloc.core.preemption.eligibility import Gang, Gangs, freed_parts, grade, with_other_half
 from raftalloc.core.preemption.headroom import QuotaTrial
+from raftalloc.core.preemption.kept_cards import vacated_parts
 from raftalloc.core.preemption.labels import LabelTrial
 from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.quota.model_usage import unreserved_charges
@@ -60,7 +61,9 @@ class Trial:
         self.counts: Counter[int] = Counter()
         self._policy = policy
         # The `(kind, amount, supplier)` entries that an allocation row holds.
-        self._parts = cache(partial(freed_parts, state))
+        self._parts = cache(
+            partial(freed_parts if target.frees_kept_cards else vacated_parts, state)
+        )
         self._charged_parts = cache(partial(unreserved_charges, state))
         # The number of victims in each gang. The count under None, for all others, is never read.
         self._losses: Counter[Gang | None] = Counter()

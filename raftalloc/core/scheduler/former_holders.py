@@ -5,13 +5,14 @@
 3. The grant records what it has `regained`, which ends the withholding (`evolve.former_holders`).
 
 A process that frees its memory and asks again at once must not pass the queue, or undo its preemption. So
-if a request ahead could use the card, the former holder waits until the node should have reported it free.
-If the card is still withheld then, preempting its new grant would free nothing, so that grant is spared.
+if a request ahead could use the card, the former holder first waits long enough to free it and be reported.
+Only a card that is still withheld after such a wait counts as kept. See `preemption.kept_cards`.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
+from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
@@ -26,7 +27,11 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
 from raftalloc.core.scheduler.feasibility import known_parts
 from raftalloc.core.scheduler.order.pairs import QueueRank
+from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.root import State
+
+CLEANUP_WAIT_MS: Final = 300_000
+"""The time that a process has to end its step and free its memory, if nothing shows when it has done so."""
 
 
 def with_former_grants(state: State, queued: Queued, named: Sequence[NamedGrant]) -> Queued:
@@ -36,30 +41,44 @@ def with_former_grants(state: State, queued: Queued, named: Sequence[NamedGrant]
     for each in work.counted(named, 3):
         row = state.allocations.row(each.allocation_id)
         if row >= 0 and _is_held_by(state, row, each, queued.principal):
-            found |= _if_watched(state, row, from_ms=0)
+            for allocation_id, node_id, _ in _watched_cards(state, row):
+                found[allocation_id] = FormerGrant(allocation_id, node_id)
     wanted = dict.fromkeys(named)
     for node_id, card, lost in _withheld_grants(state):
         name = NamedGrant(lost.allocation_id, lost.token, lost.granted_ms)
         if name in wanted and lost.principal == queued.principal:
-            from_ms = card.since_ms + REPORT_WAIT_MS
-            if from_ms > state.now_ms and _has_rival(state, queued, node_id, card.device):
-                found[lost.allocation_id] = FormerGrant(lost.allocation_id, node_id, from_ms)
-            found.setdefault(lost.allocation_id, FormerGrant(lost.allocation_id, node_id))
-    return replace(queued, terms=_with_grants(queued.terms, found)) if found else queued
+            # A process asks again after its cleanup, so the next report tells.
+            from_ms = state.now_ms + REPORT_WAIT_MS
+            if queued.deadline_ms <= from_ms:  # Each retry would start that wait anew.
+                from_ms = card.since_ms + CLEANUP_WAIT_MS
+            former = FormerGrant(lost.allocation_id, node_id)
+            if _has_rival(state, queued, node_id, card.device):
+                found[lost.allocation_id] = replace(former, from_ms=from_ms, has_rival=True)
+            found.setdefault(lost.allocation_id, former)
+    return _with_grants(queued, found)
 
 
-def requeued_terms(state: State, row: int, terms: PlacementSpec, members: int) -> PlacementSpec:
-    """Add the grants of a victim that is about to end, and of its gang, to the terms of its new request."""
-    from_ms = state.now_ms + REPORT_WAIT_MS
-    found = _if_watched(state, row, from_ms)
-    if members > 1:
+def with_ending_grants(state: State, queued: Queued, row: int) -> Queued:
+    """Give a requeued request the grants of its victim, which is about to end, and of its gang."""
+    cards = _watched_cards(state, row)
+    if queued.count > 1:
         first_id = decode_saved_request(
             state.strings.text(state.allocations.get(row, "wish"))
         ).gang_id
-        for node_id, _, lost in _withheld_grants(state):
-            if first_id <= lost.allocation_id < first_id + members:
-                found[lost.allocation_id] = FormerGrant(lost.allocation_id, node_id, from_ms)
-    return _with_grants(terms, found)
+        cards += (
+            (lost.allocation_id, node_id, card.device)
+            for node_id, card, lost in _withheld_grants(state)
+            if first_id <= lost.allocation_id < first_id + queued.count
+        )
+    found: dict[int, FormerGrant] = {}
+    for allocation_id, node_id, device in cards:
+        former = FormerGrant(allocation_id, node_id, state.now_ms + REPORT_WAIT_MS)
+        if _has_rival(state, queued, node_id, device):
+            # The process did not make this request, and may be in the middle of a step.
+            from_ms = state.now_ms + CLEANUP_WAIT_MS
+            found[allocation_id] = replace(former, from_ms=from_ms, has_rival=True)
+        found.setdefault(allocation_id, former)
+    return _with_grants(queued, found)
 
 
 def with_regained(
@@ -72,15 +91,17 @@ def with_regained(
     for former, card, lost in own_parts(state, terms):
         if state.fleet.row(former.node_id) == placement.node and card.device in devices:
             regained[lost.allocation_id] = None
-            if former.from_ms or card.since_ms + REPORT_WAIT_MS <= state.now_ms:
+            if former.has_rival:
                 keeps_cards, process = True, process or card.process
     return replace(saved, regained=tuple(regained), keeps_cards=keeps_cards, process=process)
 
 
-def _with_grants(terms: PlacementSpec, found: dict[int, FormerGrant]) -> PlacementSpec:
+def _with_grants(queued: Queued, found: dict[int, FormerGrant]) -> Queued:
+    if not found:
+        return queued
     # Sort, because the order of the watches differs between replicas.
-    grants = (found[allocation_id] for allocation_id in sorted(found))
-    return replace(terms, former_grants=tuple(islice(grants, FORMER_GRANTS_MAX)))
+    grants = tuple(islice((found[each] for each in sorted(found)), FORMER_GRANTS_MAX))
+    return replace(queued, terms=replace(queued.terms, former_grants=grants))
 
 
 def _withheld_grants(state: State) -> Iterator[tuple[str, WithheldCard, LostGrant]]:
@@ -96,13 +117,14 @@ def _is_held_by(state: State, row: int, named: NamedGrant, principal: str) -> bo
     return is_same and state.strings.text(get(row, "principal")) == principal
 
 
-def _if_watched(state: State, row: int, from_ms: int) -> dict[int, FormerGrant]:
-    """Return a live allocation as a former grant, if its end would withhold a card."""
+def _watched_cards(state: State, row: int) -> list[tuple[int, str, int]]:
+    """Return a live allocation's ID, node and device, for each card that its end would withhold."""
     get = state.allocations.get
     watch = state.fleet.card_watches.get(get(row, "node"))
-    if watch is None or not watch.devices & get(row, "devices"):
-        return {}
-    return {get(row, "id"): FormerGrant(get(row, "id"), watch.node_id, from_ms)}
+    if watch is None:
+        return []
+    devices = unpack_devices(watch.devices & get(row, "devices"))
+    return [(get(row, "id"), watch.node_id, device) for device in devices]
 
 
 def _has_rival(state: State, queued: Queued, node_id: str, device: int) -> bool:

@@ -26,7 +26,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.model.events.preemption import FINAL_PREEMPTORS, FOR_CLOSED_WINDOW
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.scheduling.saved_request import RequeueSpec, decode_saved_request
-from raftalloc.core.scheduler.former_holders import requeued_terms
+from raftalloc.core.scheduler.former_holders import with_ending_grants
 from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
@@ -108,8 +108,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     count = _members_to_requeue(state, row)
     if not count:
         return None
-    terms = requeued_terms(state, row, spec.terms, count) if spec.terms.same_process else spec.terms
-    return Queued(
+    queued = Queued(
         request_id=state.next_id,
         count=count,
         gang=count > 1,
@@ -129,9 +128,10 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         reservation_id=0,
         deadline_ms=state.now_ms + spec.wait_ms,
         protected=bool(allocations.get(row, "protected")),
-        terms=terms,
+        terms=spec.terms,
         requeue=True,
         again_of=allocations.get(row, "id"),  # The victim that this request continues.
         behind=max(0, allocations.get(row, "preemptor")),  # A negative preemptor is no request.
         tenant=allocation_tenant(state, row),
     )
+    return with_ending_grants(state, queued, row) if spec.terms.same_process else queued

@@ -33,6 +33,7 @@ from raftalloc.core.model.scheduling.placement_spec import (
 )
 from raftalloc.core.query.explanation.explain import explain, explain_pending
 from raftalloc.core.scheduler.backfill.withheld_cards import REPORT_WAIT_MS
+from raftalloc.core.scheduler.former_holders import CLEANUP_WAIT_MS
 from raftalloc.core.scheduler.gang_members import in_same_gangs
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.request_cache import RequestCache
@@ -58,6 +59,20 @@ def preempt(harness, **settings):
     while not harness.events(Ended):
         harness.advance(1_000)
     return lost, urgent
+
+
+def keep_card(harness, lost, **settings):
+    """Regain a card that stays full, beside a rival that then gives up."""
+    cards = len(harness.state.fleet.card_watches[0].readings)
+    busy = [ask(harness, "busy", priority=HIGH) for _ in range(cards - 1)]
+    ask(harness, "rival", priority=HIGH, wait_ms=REPORT_WAIT_MS + 1_000)
+    ask(harness, "worker", priority=LOW, lost_grants=lost, **settings)
+    harness.advance(REPORT_WAIT_MS)
+    harness.advance(1_000)
+    for each in busy:
+        harness.release(each)
+    assert harness.events(Granted)[-1].wish.keeps_cards
+    return harness.events(Granted)[-1].allocation_id
 
 
 def lose_third_card():
@@ -181,7 +196,9 @@ def test_victim_that_stays_on_its_card_gets_it_back_and_is_not_preempted_again(r
     if not requeue:
         ask(harness, "worker", priority=LOW, lost_grants=lost)
     report(harness, 830)
-    harness.advance(300_000)
+    harness.advance(CLEANUP_WAIT_MS if requeue else REPORT_WAIT_MS)
+    assert holders(harness) == ["worker"]
+    harness.advance(60_000)
     assert holders(harness) == ["worker"]
     assert len(harness.events(Preempting)) == 1
     assert urgent not in forecast(harness.state).starts
@@ -203,6 +220,42 @@ def test_victim_that_frees_its_card_does_not_undo_its_preemption(requeue):
     assert holders(harness) == ["urgent"]
 
 
+@pytest.mark.parametrize("form", ["requeue", "wait", "retry"])
+def test_victim_with_a_slow_cleanup_does_not_undo_its_preemption(form):
+    harness = watched(PREEMPTION, oracle=False)
+    lost, _ = preempt(harness, requeue=form == "requeue", same_process=form == "requeue")
+    for _ in range(2):
+        report(harness, 830)
+        harness.advance(10_000)
+    if form != "requeue":
+        wait_ms = HOUR_MS if form == "wait" else 0
+        ask(harness, "worker", priority=LOW, lost_grants=lost, wait_ms=wait_ms)
+    harness.advance(10_000)
+    report(harness, 0)
+    assert holders(harness) == ["urgent"]
+
+
+def test_victim_that_retries_without_waiting_gets_its_card_back():
+    harness = watched(PREEMPTION, oracle=False)
+    lost, _ = preempt(harness)
+    report(harness, 830)
+    harness.advance(CLEANUP_WAIT_MS)
+    ask(harness, "worker", priority=LOW, lost_grants=lost, wait_ms=0)
+    harness.advance(60_000)
+    assert (holders(harness), len(harness.events(Preempting))) == (["worker"], 1)
+
+
+def test_requeued_victim_without_a_rival_for_its_card_waits_only_for_a_report():
+    harness = watched(PREEMPTION, oracle=False)
+    ask(harness, "worker", cpu=4_000, priority=LOW, requeue=True, same_process=True)
+    harness.submit(allocate("urgent", cpu=4_000, priority=HIGH, duration_ms=1_000, wait_ms=HOUR_MS))
+    harness.advance(5_000)
+    harness.advance(REPORT_WAIT_MS)
+    *_, urgent, worker = harness.events(Granted)
+    assert (urgent.agent_id, worker.agent_id) == ("urgent", "worker")
+    assert not worker.wish.keeps_cards
+
+
 def test_requeued_victim_of_another_process_waits():
     harness = watched(PREEMPTION, oracle=False)
     preempt(harness, requeue=True)
@@ -213,26 +266,40 @@ def test_requeued_victim_of_another_process_waits():
 def test_requeued_gang_gets_all_its_cards_back():
     harness = watched(PREEMPTION, cards=2, oracle=False)
     preempt(harness, requeue=True, same_process=True, count=2, gang=True)
-    harness.advance(300_000)
+    harness.advance(CLEANUP_WAIT_MS)
+    harness.advance(60_000)
     assert holders(harness) == ["worker"] * 2
     assert len(harness.events(Preempting)) == 2
 
 
-def test_card_that_was_regained_at_once_can_be_preempted():
+@pytest.mark.parametrize("after_ms", [0, CLEANUP_WAIT_MS])
+def test_card_that_was_regained_without_a_rival_can_be_preempted(after_ms):
     harness = watched(PREEMPTION, oracle=False)
-    ask(harness, "worker", priority=LOW, lost_grants=lose(harness))
+    lost = lose(harness)
+    harness.advance(after_ms)
+    ask(harness, "worker", priority=LOW, lost_grants=lost)
     ask(harness, "urgent", priority=HIGH)
     assert harness.events(Preempting)
 
 
-def test_former_holder_can_be_preempted_for_other_resources():
-    harness = watched(PREEMPTION, oracle=False)
-    lost = lose(harness)
-    harness.advance(REPORT_WAIT_MS)
-    ask(harness, "worker", cpu=4_000, priority=LOW, lost_grants=lost)
-    harness.submit(allocate("urgent", cpu=4_000, priority=HIGH, wait_ms=HOUR_MS))
+@pytest.mark.parametrize("card", [{}, {"gpu": 1_000}])
+def test_former_holder_can_be_preempted_for_other_resources(card):
+    harness = watched(PREEMPTION, cards=3, oracle=False)
+    keep_card(harness, lose(harness), cpu=3_000)
+    harness.submit(allocate("urgent", cpu=3_000, priority=HIGH, wait_ms=HOUR_MS, **card))
     harness.advance(6_000)
     assert holders(harness) == ["urgent"]
+
+
+def test_preemptor_takes_the_cores_of_a_former_holder_and_the_card_of_another_victim():
+    harness = watched(PREEMPTION, cards=2, oracle=False)
+    keep_card(harness, lose(harness), cpu=3_000)
+    ask(harness, "other", priority=LOW)
+    ask(harness, "urgent", cpu=3_000, priority=HIGH)
+    harness.advance(5_000)
+    harness.advance(1_000)
+    report(harness, 830, 0)
+    assert (holders(harness), last_cards(harness)) == (["urgent"], [1])
 
 
 def test_draw_gets_its_reservations_card_again():
@@ -253,8 +320,7 @@ def test_replacement_on_an_unwatched_node_has_regained_nothing(drains):
     harness = watched(PREEMPTION, oracle=False)
     lost = lose(harness)
     report(harness, 830)
-    harness.advance(REPORT_WAIT_MS)
-    worker = ask(harness, "worker", priority=LOW, lost_grants=lost)
+    worker = keep_card(harness, lost)
     harness.submit(node("m", ("T4",)))
     harness.submit(
         Drain("n", harness.now_ms + 1_000, True) if drains else Migrate(worker, "m", 1_000)
@@ -337,8 +403,8 @@ def test_tenant_learns_that_a_card_is_kept_but_not_by_which_process():
 
     assert queue_line(None).endswith(f"; GPU 0 of node n is withheld until {PYTHON} has left it")
     assert queue_line(tenant).endswith("is withheld until its former holder has left it")
-    harness.advance(REPORT_WAIT_MS)
     ask(harness, "worker", lost_grants=lost)
+    harness.advance(REPORT_WAIT_MS)
     assert PYTHON in queue_line(None)
     assert queue_line(tenant).endswith("went back to its former holder, which had not left it")
     assert PYTHON not in repr(visible_event(tenant, harness.events(Granted)[-1], lambda _: True))

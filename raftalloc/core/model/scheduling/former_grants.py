@@ -17,8 +17,12 @@ class NamedGrant:
 
 @dataclass(frozen=True, slots=True)
 class FormerGrant:
-    """A grant of the requesting process, whose withheld units are free for that request from `from_ms`."""
+    """A grant of the requesting process, whose withheld units are free for that request from `from_ms`.
+
+    With `has_rival`, the process has until then to leave them to a request ahead.
+    """
 
     allocation_id: int
     node_id: str
     from_ms: int = 0
+    has_rival: bool = False

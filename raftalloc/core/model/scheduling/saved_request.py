@@ -22,7 +22,7 @@ class SavedRequest:
     A named draw that runs on other nodes records that too, and the group ID of the window that it follows.
 
     From version 14, `regained` has the lost grants whose withheld units this one takes. `keeps_cards` says
-    that its process did not leave them in time, so that a preemption would not free them either.
+    that its process did not leave them to a rival, so that a preemption would not free them either.
     `process` is that process, if a report has named it.
     """
 

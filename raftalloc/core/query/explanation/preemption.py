@@ -20,7 +20,7 @@ from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.reservations import window_capacity
 from raftalloc.core.preemption import eligibility, search
-from raftalloc.core.preemption.kept_cards import is_spared
+from raftalloc.core.preemption.kept_cards import keeping_rows, keeps_cards
 from raftalloc.core.preemption.planner import find_plan
 from raftalloc.core.preemption.policy import modes
 from raftalloc.core.preemption.search_order import outlasts_grace
@@ -87,7 +87,6 @@ def _find_protection(state: State, queued: Queued) -> Blocker | None:
     eligible = eligibility.is_request_candidate(state) & eligibility.hourly_cap_allows(
         state, queued
     )
-    eligible &= ~is_spared(state, queued)
     if plan := find_plan(state, queued, 1, eligible):
         rule = "possible" if outlasts_grace(state, queued) else "wait"
         return _blocker(rule, victims=len(plan.victims))
@@ -100,6 +99,11 @@ def _find_protection(state: State, queued: Queued) -> Blocker | None:
             subject = agent_type if rule == "hourly_cap" else str(get(row, "id"))
             return _blocker(rule, subject, len(plan.victims))
         eligible = wider
+    if len(keeping_rows(state)):
+        plan = find_plan(state, queued, 1, eligible, frees_kept_cards=True)
+        if plan and (keeping := [row for row in plan.victims if keeps_cards(state, row)]):
+            subject = str(state.allocations.get(keeping[0], "id"))
+            return _blocker("kept_card", subject, len(plan.victims))
     return _find_draw(state, queued)
 
 
@@ -133,17 +137,15 @@ def _could_preempt_briefly(state: State, queued: Queued) -> bool:
     has_commitments = state.reservations.any_upcoming() or state.planned_starts.by_id
     if not (has_commitments and modes(state, queued)):
         return False
-    eligible = eligibility.is_request_candidate(state) & ~is_spared(state, queued)
+    eligible = eligibility.is_request_candidate(state)
     plan = find_plan(state, replace(queued, duration_ms=1), 1, eligible)
     return bool(plan and plan.victims)
 
 
 def _relaxations(state: State, queued: Queued) -> Iterator[tuple[str, Mask]]:
     any_age = eligibility.is_request_candidate(state, any_age=True)
-    leaving = any_age & ~is_spared(state, queued)
-    yield "min_run", leaving & eligibility.hourly_cap_allows(state, queued)
-    yield "hourly_cap", leaving
-    yield "kept_card", any_age
+    yield "min_run", any_age & eligibility.hourly_cap_allows(state, queued)
+    yield "hourly_cap", any_age
     unreserved = eligibility.is_running(state) & (eligibility.column(state, "reservation_id") == 0)
     yield "protected", unreserved
 
