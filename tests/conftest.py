@@ -103,7 +103,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rotation",
         type=int,
         metavar="TURN",
-        help="run this turn's twentieth of the heavy tests, and its quarter of each slow test's cases",
+        help="of the heavy tests, run only this turn's fortieth",
+    )
+    parser.addoption(
+        "--sample-slow", action="store_true", help="with --rotation, also rotate the slow tests"
     )
     parser.addoption("--costs", type=int, metavar="N", help="list the N costliest files and tests")
 
@@ -176,16 +179,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not config.getoption(option):
             _deselect(config, items, [item for item in items if item.get_closest_marker(marker)])
     if (turn := config.getoption("--rotation")) is not None:
-        _deselect(config, items, _find_out_of_turn(items, turn))
+        _deselect(config, items, _find_out_of_turn(config, items, turn))
     if hasattr(config, "workerinput"):
         long = {i.path for i in items if any(map(i.get_closest_marker, ("slow", "cluster")))}
         items.sort(key=lambda item: item.path not in long)
 
 
-def _find_out_of_turn(items: list[pytest.Item], turn: int) -> list[pytest.Item]:
+def _find_out_of_turn(
+    config: pytest.Config, items: list[pytest.Item], turn: int
+) -> list[pytest.Item]:
     slow = [item for item in items if item.get_closest_marker("slow")]
     heavy = {item.nodeid for item in slow if item.get_closest_marker("heavy")}
-    due = rotation.select_cases({item.nodeid for item in slow} - heavy, turn)
+    due = {item.nodeid for item in slow} - heavy
+    if config.getoption("--sample-slow"):
+        due = rotation.sample_slow(due, turn)
     due.update(test_id for test_id in heavy if rotation.is_due(test_id, turn))
     return [item for item in slow if item.nodeid not in due]
 

@@ -3,7 +3,8 @@
 import zlib
 from collections import defaultdict
 
-SHARES = 20
+SHARES = 40
+FILE_SHARES = 2
 CASE_SHARES = 4
 
 
@@ -12,13 +13,16 @@ def is_due(test_id, turn):
     return zlib.crc32(test_id.encode()) % SHARES == turn % SHARES
 
 
-def select_cases(test_ids, turn):
-    """Return the slow tests that run in a turn: a quarter of each function's cases, and at least one."""
+def sample_slow(test_ids, turn):
+    """Return the slow tests of a turn: in half of the files, a quarter of each function's cases, and at least one."""
+    visit, file_share = divmod(turn, FILE_SHARES)
     by_function = defaultdict(list)
     for test_id in sorted(test_ids):
-        by_function[test_id.partition("[")[0]].append(test_id)
-    selected = set()
+        path = test_id.partition("::")[0]
+        if zlib.crc32(path.encode()) % FILE_SHARES == file_share:
+            by_function[test_id.partition("[")[0]].append(test_id)
+    sample = set()
     for cases in by_function.values():
         step = min(len(cases), CASE_SHARES)
-        selected.update(cases[turn % step :: step])
-    return selected
+        sample.update(cases[visit % step :: step])
+    return sample

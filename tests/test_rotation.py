@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 
@@ -27,13 +28,13 @@ def test_consecutive_turns_run_each_test_once(first_turn):
 
 
 @pytest.mark.parametrize("first_turn", [0, 7, 4321])
-def test_each_turn_runs_every_slow_function_and_four_turns_every_case(first_turn):
-    functions = {f"tests/test_example.py::test_{count}": count for count in range(1, 12)}
+def test_two_turns_run_every_slow_function_and_eight_every_case(first_turn):
+    functions = {f"tests/test_{count}.py::test_cases": count for count in range(1, 12)}
     tests = {f"{name}[{case}]" for name, count in functions.items() for case in range(count)}
-    turns = [rotation.select_cases(tests, first_turn + step) for step in range(4)]
-    for selected in turns:
-        assert {test.partition("[")[0] for test in selected} == functions.keys()
-        assert len(selected) < len(tests) / 3
+    turns = [rotation.sample_slow(tests, first_turn + step) for step in range(8)]
+    for first, second in pairwise(turns):
+        assert {test.partition("[")[0] for test in first | second} == functions.keys()
+        assert len(first) + len(second) < len(tests) / 3
     assert set.union(*turns) == tests
 
 
@@ -41,8 +42,11 @@ def test_each_turn_runs_every_slow_function_and_four_turns_every_case(first_turn
 def test_option_keeps_the_quick_tests_and_the_others_that_are_due():
     heavy, slow = collect("-m", "heavy"), collect("-m", "slow and not heavy")
     quick = collect("-m", "not slow")
-    due = {test for test in heavy if rotation.is_due(test, 13)}
+    turn = next(each for each in range(rotation.SHARES) if rotation.is_due(min(heavy), each))
+    due = {test for test in heavy if rotation.is_due(test, turn)}
     assert quick
     assert slow
     assert 0 < len(due) < len(heavy)
-    assert collect("--rotation", "13") == quick | due | rotation.select_cases(slow, 13)
+    assert collect("--rotation", str(turn)) == quick | slow | due
+    sample = rotation.sample_slow(slow, turn)
+    assert collect("--rotation", str(turn), "--sample-slow") == quick | sample | due
