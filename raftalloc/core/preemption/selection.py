@@ -39,6 +39,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, Mask
+from raftalloc.core.model.quantities import GPU_COLUMN
 from raftalloc.core.model.scheduling.grades import GRADE_MAX
 from raftalloc.core.model.scheduling.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.placement.pipeline import choose_node
@@ -338,14 +339,16 @@ class Selection:
         for row in work.counted(self._policy.in_order(rows), 20):
             if not still_short or self._is_cap_used_up():
                 break
-            if self._holds_any(row, still_short):
+            if self._frees_any(row, still_short, node):
                 chosen += self._try_add(row, still_short, initially_short, node)
                 still_short = short_kinds()
         return chosen
 
-    def _holds_any(self, row: int, kinds: Kinds) -> bool:
+    def _frees_any(self, row: int, kinds: Kinds, node: int) -> bool:
         if ALLOCATION_COUNT in kinds:  # Any victim lowers the number of allocations.
             return True
+        if node >= 0 and self._trial.keeps_cards(row):
+            kinds = tuple(kind for kind in kinds if kind != GPU_COLUMN)
         return any(kind in kinds for kind, _ in unreserved_charges(self._state, row))
 
     def _try_add(

@@ -17,7 +17,7 @@ from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
 from raftalloc.core.preemption.eligibility import Gang, Gangs, freed_parts, grade, with_other_half
 from raftalloc.core.preemption.headroom import QuotaTrial
-from raftalloc.core.preemption.kept_cards import vacated_parts
+from raftalloc.core.preemption.kept_cards import keeps_cards, vacated_parts
 from raftalloc.core.preemption.labels import LabelTrial
 from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.quota.model_usage import unreserved_charges
@@ -60,6 +60,7 @@ class Trial:
         self.victims: dict[int, str] = {}
         self.counts: Counter[int] = Counter()
         self._policy = policy
+        self._frees_kept_cards = target.frees_kept_cards
         # The `(kind, amount, supplier)` entries that an allocation row holds.
         self._parts = cache(
             partial(freed_parts if target.frees_kept_cards else vacated_parts, state)
@@ -178,6 +179,10 @@ class Trial:
     def _is_too_small(self, gang: Gang) -> bool:
         """Return whether the victims leave a gang below its minimum."""
         return bool(self._losses[gang]) and self._survivors(gang) < gang.minimum
+
+    def keeps_cards(self, row: int) -> bool:
+        """Return whether a victim's cards would stay full after its end."""
+        return not self._frees_kept_cards and keeps_cards(self.state, row)
 
     def _release(self, row: int, sign: int) -> None:
         """Apply a victim's end to every view (`sign` +1), or undo that (-1)."""

@@ -75,7 +75,8 @@ def with_ending_grants(state: State, queued: Queued, row: int) -> Queued:
         former = FormerGrant(allocation_id, node_id, state.now_ms + REPORT_WAIT_MS)
         if _has_rival(state, queued, node_id, device):
             # The process did not make this request, and may be in the middle of a step.
-            from_ms = state.now_ms + CLEANUP_WAIT_MS
+            half_wait_ms = (queued.deadline_ms - state.now_ms) // 2
+            from_ms = max(former.from_ms, state.now_ms + min(CLEANUP_WAIT_MS, half_wait_ms))
             found[allocation_id] = replace(former, from_ms=from_ms, has_rival=True)
         found.setdefault(allocation_id, former)
     return _with_grants(queued, found)

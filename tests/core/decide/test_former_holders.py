@@ -14,6 +14,7 @@ from raftalloc.core.model.commands import (
     HIGH,
     LOW,
     LOWER_PRIORITY,
+    RECLAIM_NOMINAL,
     Cordon,
     Drain,
     Migrate,
@@ -39,6 +40,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.servicers.shortages import add_to_queue
 from raftalloc.service.reads.forecast import forecast
+from tests.core.support.budgets import set_quota
 from tests.core.support.cards import HOUR_MS, PYTHON, ask, holders, lose, name, report, watched
 from tests.core.support.commands import allocate, node, reserve
 
@@ -436,3 +438,28 @@ def test_invalid_field_is_named(fields, field):
     with pytest.raises(InvalidRequest) as raised:
         convert(watched(), **fields)
     assert raised.value.field == field
+
+
+def test_requeued_victim_with_a_short_wait_regains_the_card_that_it_keeps():
+    harness = watched(PREEMPTION, oracle=False)
+    preempt(harness, requeue=True, same_process=True, wait_ms=120_000)
+    for _ in range(11):
+        report(harness, 830)
+        harness.advance(10_000)
+    assert holders(harness) == ["worker"]
+
+
+def test_owner_reclaims_the_card_that_its_borrower_does_not_keep():
+    queue = SetQueue(reclaim=RECLAIM_NOMINAL, grace_ms=5_000, min_run_ms=0)
+    quotas = (set_quota(each, nominal={"gpu": 1}) for each in ("owner", "worker"))
+    harness = watched(queue, *quotas, cards=2, oracle=False)
+    leaving = ask(harness, "worker", priority=LOW)
+    lost = lose(harness)
+    ask(harness, "rival", priority=HIGH, agent_type="worker", wait_ms=REPORT_WAIT_MS + 1_000)
+    ask(harness, "worker", priority=LOW, lost_grants=lost)
+    harness.advance(REPORT_WAIT_MS)
+    harness.advance(1_000)
+    assert harness.events(Granted)[-1].wish.keeps_cards
+    ask(harness, "owner")
+    harness.advance(1_000)
+    assert [each.allocation_id for each in harness.events(Preempting)] == [leaving]
