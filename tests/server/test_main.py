@@ -311,7 +311,7 @@ def test_daemon_requires_assertions(tmp_path):
         [sys.executable, "-O", "-m", "raftalloc.server.start", "--config", "x", "--replica", "n1"],
         capture_output=True,
         text=True,
-        timeout=START_SECONDS,
+        timeout=120,  # With -O, Python first compiles every module again.
         check=False,
     )
     assert started.returncode == 2

@@ -83,9 +83,9 @@ class Process:
         return True
 
     def find_helpers(self, log: Path) -> list[Process]:
-        """Return the children that have outlived this process, which wrote to `log`."""
+        """Return the children that have outlived this process. They still have its `log` open."""
         try:
-            os.killpg(self.pid, 0)
+            os.killpg(self.pid, 0)  # This only tests whether the group still exists.
         except OSError:
             return []
         from raftalloc.agent.host import find_group_members  # Deferred: psutil is slow to import.

@@ -71,7 +71,7 @@ class Header:
 
     @property
     def resemblance(self) -> tuple[int, int]:
-        """Orders incomplete headers. A format's own separator counts for more than only optional columns."""
+        """A sort key. A required column ranks 2, a data row in the format's separator 1, and anything else 0."""
         if len(self.missing) < len(self.schema.required):
             return 2, len(self.columns)
         starts_with_id = len(self.cells) > 1 and _JOB_ID.fullmatch(self.cells[0])
